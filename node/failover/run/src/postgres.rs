@@ -5,6 +5,7 @@
 //! * `children`: runs them
 //! * `settings`: the command line of the server
 //! * `defaults`: tells a default from the same value of the operator
+//! * `mentions`: finds the settings that the operator has left alone
 //! * `process`: the running server
 //! * `exit_reason`: the message with which it has ended
 //! * `process_tree`: its processes
@@ -25,6 +26,7 @@
 pub(crate) mod children;
 mod defaults;
 mod exit_reason;
+mod mentions;
 pub(crate) mod needs;
 pub(crate) mod own_files;
 pub(crate) mod pgbackrest;

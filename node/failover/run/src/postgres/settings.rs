@@ -7,11 +7,13 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use super::children::output;
+use super::mentions::Mentions;
 use super::programs::{ControlData, Programs};
 use super::{defaults, slot_files};
 use crate::directory::major_of;
 use crate::error::{Result, fatal};
 use crate::options::Options;
+use crate::steps::{IoStep, Pace};
 use crate::{files, scope};
 
 pub(crate) const PRELOAD: &str = "shared_preload_libraries";
@@ -56,10 +58,9 @@ pub(crate) const RAISED_LIMITS: [RaisedLimit; 6] = [
 
 const STANDBY_DELAYS: [&str; 2] = ["max_standby_streaming_delay", "max_standby_archive_delay"];
 
-/// The remaining settings that [`ConfiguredSettings`] reads.
-const OTHER_NAMES: [&str; 12] = [
+/// The remaining settings that [`ConfiguredSettings`] reads, besides `config_file`.
+const OTHER_NAMES: [&str; 11] = [
     "cluster_name",
-    "config_file",
     "fsync",
     "port",
     "hot_standby",
@@ -89,23 +90,29 @@ impl ConfiguredSettings {
             .into_iter()
             .chain(STANDBY_DELAYS)
             .chain(OTHER_NAMES);
+        let show = |name| show_command(programs, &options.pgdata, &options.postgres_options, name);
+        // This also fails if PostgreSQL rejects any part of the configuration.
+        let main_file = output(&mut show("config_file")).await?;
+        let mentions = read_mentions(&main_file, options).await?;
+        let mut values = BTreeMap::from([("config_file", main_file)]);
         let mut reads = tokio::task::JoinSet::new();
         for name in names {
-            let mut command =
-                show_command(programs, &options.pgdata, &options.postgres_options, name);
+            if let Some(default) = mentions.default_of(name) {
+                values.insert(name, default.to_owned());
+                continue;
+            }
+            let mut command = show(name);
             let value = async move { output(&mut command).await.map(|value| (name, value)) };
             reads.spawn(scope::inherit(value));
         }
-        let values: Result<_> = reads.join_all().await.into_iter().collect();
-        let mut configured = ConfiguredSettings {
-            values: values?,
-            explicit_defaults: vec![],
-            major: programs.major(),
-        };
+        values.extend(reads.join_all().await.into_iter().collect::<Result<Vec<_>>>()?);
+        let mut configured =
+            ConfiguredSettings { values, explicit_defaults: vec![], major: programs.major() };
         for (name, default) in defaults::REPLACED {
-            let command = show_command(programs, &options.pgdata, &options.postgres_options, name);
-            if configured.get(name) == default
-                && defaults::is_set_explicitly(name, command, configured.get("config_file")).await?
+            if mentions.default_of(name).is_none()
+                && configured.get(name) == default
+                && defaults::is_set_explicitly(name, show(name), configured.get("config_file"))
+                    .await?
             {
                 configured.explicit_defaults.push(name);
             }
@@ -198,6 +205,14 @@ impl ConfiguredSettings {
         }
         Ok(all)
     }
+}
+
+async fn read_mentions(main_file: &str, options: &Options) -> Result<Mentions> {
+    let _step = IoStep::begin("read the configuration files", Pace::Quick).await?;
+    let main_file = Path::new(main_file).to_owned();
+    let pgdata = options.pgdata.clone();
+    let postgres_options = options.postgres_options.clone();
+    Ok(scope::run_blocking(move || Mentions::read(&main_file, &pgdata, &postgres_options)).await)
 }
 
 /// The command `postgres -C name`, which prints a setting. It also works without a data directory.
