@@ -67,9 +67,12 @@ fn answer() -> Result<(u8, Vec<u8>), String> {
 }
 
 fn compile(component: &[u8]) -> Result<Vec<u8>, String> {
-    pgraft_engine::inspect(component)?;
     let mut built_in = pgraft_bundle::modules().iter().chain(pgraft_bundle::earlier());
     let is_built_in = built_in.any(|module| module.component == component);
+    // Each new node waits for the built-in modules, and these never change.
+    if !is_built_in {
+        pgraft_engine::inspect(component)?;
+    }
     let precompile =
         if is_built_in { pgraft_engine::precompile_built_in } else { pgraft_engine::precompile };
     precompile(component).map_err(|error| format!("{error:#}"))
