@@ -25,6 +25,7 @@ use pgraft_host::HostCode;
 use pgraft_judge::history::{Call, Done, Ended, EventKind, Invoke, Reply};
 use pgraft_judge::inputs;
 use pgraft_judge::machine_spec::reply;
+use pgraft_servers::stalls;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{sleep, timeout};
 use turmoil::net::TcpStream;
@@ -263,7 +264,11 @@ impl Shared {
             Exchange::Late => {
                 if !self.roster.was_paused(node) {
                     let says = format!("n{node}: {}", operation.says);
-                    self.journal.violation("requests end by their deadline", says);
+                    let stall = match self.roster.connection {
+                        Connection::Simulated => String::new(),
+                        Connection::Sockets(_) => stalls::note_within(self.deadline + GRACE, GRACE),
+                    };
+                    self.journal.missed_limit("requests end by their deadline", says, &stall);
                 }
                 End::Unknown("no answer in time".to_owned())
             }

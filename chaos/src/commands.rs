@@ -1,18 +1,15 @@
 //! The subcommands of the program. Each returns whether everything passed.
 
 pub(crate) mod failover_sim;
+pub(crate) mod real;
 pub(crate) mod sweep;
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
 
-use pgraft_chaos::judging;
 use pgraft_chaos::judging::recordings::{self, Replayed};
-use pgraft_chaos::plan::{RunCase, draw};
-use pgraft_chaos::progress::{Stopwatch, Ticker};
-use pgraft_chaos::real::{self, Outcome, Program};
+use pgraft_chaos::plan::RunCase;
+use pgraft_chaos::progress::Ticker;
 use pgraft_chaos::scenario::{Scenario, mark};
 use pgraft_chaos::seed::Seed;
 use pgraft_chaos::suite::failure_folder::{self, FailureFolder};
@@ -21,8 +18,7 @@ use pgraft_judge::history::ReadError;
 use pgraft_judge::{History, Judgement, Rank};
 
 use crate::{
-    JudgeArguments, MachineArguments, RealArguments, ReplayArguments, RunArguments,
-    ShrinkArguments, SqlArguments,
+    JudgeArguments, MachineArguments, ReplayArguments, RunArguments, ShrinkArguments, SqlArguments,
 };
 
 /// The suite with the state machine of the command line.
@@ -74,89 +70,6 @@ pub(crate) fn run(arguments: &RunArguments) -> Result<bool, String> {
         Some(folder) => print_replays(&recordings::replay_folder(folder)?),
         None => true,
     };
-    println!("{repeat}");
-    Ok(passed && same)
-}
-
-/// Tests the failover of real PostgreSQL servers.
-pub(crate) fn real_failover(arguments: &RealArguments) -> Result<bool, String> {
-    let suite = Suite::new();
-    pgraft_failover_chaos::run(&pgraft_failover_chaos::Input {
-        scenarios: arguments.scenario.as_deref(),
-        options: &arguments.failover_options,
-        pg_config: &real::pg_config(arguments.pg_config.as_deref())?,
-        seconds: arguments.seconds,
-        seed: arguments.seed.unwrap_or_else(Seed::fresh).number(),
-        keep: &arguments.keep,
-        command: &suite.program("real --failover"),
-        commit: &suite.commit,
-    })
-}
-
-/// Tests real processes.
-pub(crate) fn real(arguments: &RealArguments) -> Result<bool, String> {
-    if arguments.failover_options != pgraft_failover_chaos::Options::default() {
-        return Err("--quick, --full, --repeat and --upgrade-from need --failover".to_owned());
-    }
-    let is_ours = arguments.target.is_empty();
-    let scenario = Scenario::find(arguments.scenario.as_deref().unwrap_or("outages"))
-        .and_then(|found| found.resized(arguments.nodes, arguments.seconds))
-        .map_err(|error| error.to_string())?;
-    if is_ours {
-        real::check_faults(&scenario)?;
-    }
-    let scenario = real::adapt_to_real_nodes(scenario, is_ours);
-    let program = match (is_ours && !arguments.check, arguments.postgres) {
-        (true, false) => Some(Program::pgraft()?),
-        (true, true) => Some(Program::Postgres(real::pg_config(arguments.pg_config.as_deref())?)),
-        (false, _) => None,
-    };
-    if is_ours {
-        real::enter()?;
-    }
-    if arguments.check {
-        real::check()?;
-        println!("this computer can run `pgraft-chaos real`");
-        return Ok(true);
-    }
-    let (suite, seed) = (Suite::new(), arguments.seed.unwrap_or_else(Seed::fresh));
-    let repeat = repeats_real(&suite, arguments, &scenario.name, seed);
-    let mut case = suite.case(&scenario, seed);
-    real::as_loss(&mut case.plan);
-    println!("{repeat}\n{}", case.plan);
-    let input = real::RunInput {
-        scenario: &scenario,
-        seed,
-        plan: &case.plan,
-        load: draw::load(&scenario, seed),
-        commit: suite.commit.clone(),
-        history: arguments.history.as_deref(),
-    };
-    let watch = Stopwatch::start();
-    let Outcome { events, log, replays } = match &program {
-        Some(program) => real::run(&input, program)?,
-        None => {
-            let events = real::test_running_cluster(&input, &arguments.target)?;
-            Outcome { events, log: String::new(), replays: Vec::new() }
-        }
-    };
-    let ran = watch.elapsed();
-    let history = judging::history(events);
-    let judgement = suite.judge(&history)?;
-    let judged = watch.elapsed().saturating_sub(ran);
-    println!("{judgement}");
-    println!("ran {:.1} s, judged in {:.2} s", ran.as_secs_f64(), judged.as_secs_f64());
-    let (same, passed) = (print_replays(&replays), has_passed(&judgement));
-    if !passed {
-        let (simulated, marks, operations) = (Duration::ZERO, BTreeMap::new(), 0);
-        let trial = Trial { history, judgement, log, marks, simulated, ran, judged, operations };
-        let wrong = |error: std::io::Error| format!("{}: {error}", arguments.keep.display());
-        let name = format!("real-{}", scenario.name);
-        let folder = FailureFolder::create(&arguments.keep, &name, seed.number()).map_err(wrong)?;
-        folder.save(&case, &trial).map_err(wrong)?;
-        let report = folder.report(&trial, None, repeat.clone()).map_err(wrong)?;
-        println!("files saved in {}; open {}", folder.path().display(), report.display());
-    }
     println!("{repeat}");
     Ok(passed && same)
 }
@@ -256,22 +169,6 @@ fn read_case(file: &Path) -> Result<(Scenario, RunCase), String> {
 fn repeats_file(command: &str, file: &Path, suite: &Suite) -> String {
     let (program, options) = (suite.program(command), &suite.machine_options);
     format!("{program} {}{options}  ({})", file.display(), suite.build())
-}
-
-fn repeats_real(suite: &Suite, arguments: &RealArguments, name: &str, seed: Seed) -> String {
-    let mut words = format!("{} {name} --seed {seed}", suite.program("real"));
-    for (flag, value) in [("nodes", arguments.nodes), ("seconds", arguments.seconds)] {
-        words += &value.map_or(String::new(), |value| format!(" --{flag} {value}"));
-    }
-    words += if arguments.postgres { " --postgres" } else { "" };
-    if let Some(file) = &arguments.pg_config {
-        words += &format!(" --pg-config {}", file.display());
-    }
-    if !arguments.target.is_empty() {
-        let sockets = arguments.target.iter().map(|socket| socket.display().to_string());
-        words += &format!(" --target {}", sockets.collect::<Vec<String>>().join(","));
-    }
-    format!("{words}  ({})", suite.build())
 }
 
 fn write(file: &Path, text: &str) -> Result<(), String> {

@@ -89,6 +89,8 @@ struct Inner {
     log: String,
     marks: BTreeMap<String, u64>,
     violations: Vec<Violation>,
+    /// The first time limit that real nodes have missed within a stall.
+    stall: Option<String>,
     errors: Vec<LoggedError>,
     writes_in_flight: BTreeMap<u64, ()>,
 }
@@ -128,6 +130,7 @@ impl Journal {
             log: String::new(),
             marks: BTreeMap::new(),
             violations: Vec::new(),
+            stall: None,
             errors: Vec::new(),
             writes_in_flight: BTreeMap::new(),
         };
@@ -180,6 +183,19 @@ impl Journal {
             inner.violations.push(violation.clone());
             inner.append(EventKind::Violation(violation));
         }
+    }
+
+    /// Notes a missed time limit. With the note of a `stall`, it is no violation. The run then goes
+    /// on, so that the checkers can still find a wrong answer or a hang.
+    pub(crate) fn missed_limit(&self, rule: &str, says: String, stall: &str) {
+        if stall.is_empty() {
+            return self.violation(rule, says);
+        }
+        self.inner().stall.get_or_insert(format!("{rule}: {says}{stall}"));
+    }
+
+    pub(crate) fn stall(&self) -> Option<String> {
+        self.inner().stall.clone()
     }
 
     /// Reports the [`ERRORS`] since the last call as violations, unless the causes that `causes_of`

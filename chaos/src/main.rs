@@ -217,8 +217,8 @@ fn carry_out(command: Command) -> Result<bool, String> {
             commands::list();
             Ok(true)
         }
-        Command::Real(arguments) if arguments.failover => commands::real_failover(&arguments),
-        Command::Real(arguments) => commands::real(&arguments),
+        Command::Real(arguments) if arguments.failover => commands::real::failover(&arguments),
+        Command::Real(arguments) => commands::real::nodes(&arguments),
         Command::Run(arguments) => commands::run(&arguments),
         Command::Sweep(arguments) => commands::sweep::sweep(&arguments),
         Command::FailoverSim(arguments) => commands::failover_sim::run(&arguments),

@@ -23,6 +23,7 @@ use pgraft_judge::history::{
 };
 use pgraft_replica::body::Body;
 use pgraft_replica::{Entry, EntryKind, Fetch, Index};
+use pgraft_servers::stalls;
 use pgraft_store::{Disk, LogStore};
 use sha2::{Digest as _, Sha256};
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
@@ -107,6 +108,8 @@ pub struct Outcome {
     pub log: String,
     /// The replays of the nodes' recordings.
     pub replays: Vec<Replayed>,
+    /// The first time limit that was missed within a [stall](stalls).
+    pub stall: Option<String>,
 }
 
 /// Checks that real nodes can get the faults that a scenario is about.
@@ -166,12 +169,14 @@ pub fn run(input: &RunInput<'_>, program: &Program) -> Result<Outcome, String> {
         let mut run = RealRun::new(input, program, folder.path())?;
         let result = run.run(input).await;
         let log = run.cluster.log();
-        result.map_err(|why| format!("{why}\n{log}"))?;
+        let removed = run.cluster.network.remove();
+        result.and(removed).map_err(|why| format!("{why}\n{log}"))?;
+        let stall = run.journal.stall();
         let files = run.cluster.recordings();
         let replays: Result<_, String> =
             files.iter().map(|file| recordings::replay_file(file)).collect();
         let (events, _) = run.journal.end().map_err(|error| format!("history: {error}"))?;
-        Ok(Outcome { events, log, replays: replays? })
+        Ok(Outcome { events, log, replays: replays?, stall })
     })
 }
 
@@ -290,17 +295,20 @@ impl RealRun {
     /// Runs all phases.
     async fn run(&mut self, input: &RunInput<'_>) -> Result<(), String> {
         if !self.until(STARTUP_TIMEOUT, |run| run.monitor.leader().is_some()).await? {
-            return Err(format!("no leader within {STARTUP_TIMEOUT:?}"));
+            return Err(format!(
+                "no leader within {STARTUP_TIMEOUT:?}{}",
+                stalls::note(STARTUP_TIMEOUT)
+            ));
         }
         let clients = start_clients(input, &self.shared);
         phase(&self.journal, "safety");
         let (start, lasts) = (self.clock.elapsed(), Duration::from_millis(input.plan.safety_ms));
         while self.clock.elapsed() < start + lasts && !self.journal.is_violated() {
             let at = self.clock.elapsed() - start;
-            self.nemesis.act(&mut self.cluster, &self.monitor, at)?;
+            stalls::blocking_clients(|| self.nemesis.act(&mut self.cluster, &self.monitor, at))?;
             self.step().await?;
         }
-        self.nemesis.heal(&mut self.cluster)?;
+        stalls::blocking_clients(|| self.nemesis.heal(&mut self.cluster))?;
         phase(&self.journal, "liveness");
         self.shared.roster.end_faults();
         self.recover(input).await?;
@@ -340,7 +348,7 @@ impl RealRun {
                  membership changes {unfinished:?}; watching or SQL clients that are behind \
                  {behind:?}"
             );
-            self.journal.violation("liveness", says);
+            self.journal.missed_limit("liveness", says, &stalls::note(bound));
         }
         Ok(())
     }
@@ -368,7 +376,8 @@ impl RealRun {
             }
             sleep(PAUSE).await;
         }
-        self.journal.violation("replicas converge", format!("not within {CONVERGENCE_TIMEOUT:?}"));
+        let says = format!("not within {CONVERGENCE_TIMEOUT:?}");
+        self.journal.missed_limit("replicas converge", says, &stalls::note(CONVERGENCE_TIMEOUT));
         None
     }
 

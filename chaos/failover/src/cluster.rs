@@ -25,10 +25,11 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use pgraft_judge::history::{EventKind, Phase};
 use pgraft_servers::disks::Disk;
-use pgraft_servers::{Identity, Process, network, run};
+use pgraft_servers::{Identity, Process, network, run, stalls};
 use pgraft_transactions::check::Cycle;
 use rand::SeedableRng as _;
 use rand::rngs::ChaCha8Rng;
@@ -50,6 +51,8 @@ pub(crate) use waits::format_seconds;
 pub(crate) const HTTP_PORT: u16 = 8008;
 /// With this `--failover-after` in seconds, a busy computer causes no takeover.
 pub(crate) const CALM_FAILOVER_AFTER: u64 = 4;
+/// A command that fails sooner has not missed a time limit.
+const COMMAND_LIMIT_MIN: Duration = Duration::from_secs(1);
 /// Only the command line of a running server's postmaster contains this.
 pub(crate) const POSTMASTER: &str = "synchronous_standby_names=";
 /// Settings of all servers. All that concern failover have their defaults.
@@ -379,11 +382,17 @@ impl<'a> Cluster<'a> {
 
     /// Runs the program `pgraft` with the socket of a node, and returns all that it prints.
     pub(crate) fn pgraft(&self, node: u64, words: &str) -> Result<String, String> {
+        let began = Instant::now();
         let output = self.pgraft_command(node, words).output().map_err(|it| it.to_string())?;
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         match output.status.success() {
             true => Ok(text),
-            false => Err(format!("pgraft on n{node}: {}", text.trim())),
+            false if began.elapsed() < COMMAND_LIMIT_MIN => {
+                Err(format!("pgraft on n{node}: {}", text.trim()))
+            }
+            false => {
+                Err(format!("pgraft on n{node}{}: {}", stalls::note(began.elapsed()), text.trim()))
+            }
         }
     }
 

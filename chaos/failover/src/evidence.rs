@@ -1,7 +1,7 @@
 //! Ends a scenario: waits until the servers agree, reads their tables and WAL, and runs all
 //! checkers.
 
-use pgraft_judge::Verdict;
+use pgraft_judge::{Rank, Verdict};
 use pgraft_servers::{network, run};
 
 use crate::check::{self, DURABILITY, Verdicts};
@@ -53,11 +53,6 @@ pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
     // A major upgrade begins a new WAL, which cannot contain the earlier commits.
     let mut in_wal = cluster.journal.answered_since(0);
     in_wal.retain(|it| it.timeline >= cluster.first_timeline);
-    let mut logs = cluster.logs();
-    if cluster.may_panic {
-        // The scenario has damaged files on purpose. A PANIC ends with SIGABRT, which is signal 6.
-        logs = logs.replace("PANIC:", "").replace("by signal 6", "");
-    }
     let (_, primary_wal) = &folders[0];
     verdicts.extend([
         ("succession", check::succession(&in_wal, &timelines::histories(primary_wal)?)),
@@ -65,7 +60,7 @@ pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
         ("tables", check::equal_tables(&digests)),
         ("timelines", timelines),
         ("pg_amcheck", amcheck(cluster, &servers)),
-        ("crashes", check::no_crashes(&logs)),
+        ("crashes", no_crashes(cluster)),
     ]);
     // A cut that has dropped nothing has tested nothing. Without a cut, the field is `None`.
     if cluster.testbed.network.borrow().has_cut_packets == Some(false) {
@@ -73,6 +68,31 @@ pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
     }
     verdicts.append(&mut cluster.verdicts);
     Ok(verdicts)
+}
+
+/// What the checkers find after a stall has ended a script early. A lost commit or a wrong answer
+/// is a failure even then.
+pub(crate) fn failures_after_stall(cluster: &mut Cluster<'_>) -> Verdicts {
+    // The script may have left a fault behind that keeps the cluster from recovering. Then the
+    // clients' history and the logs are the only evidence.
+    let mut verdicts = check(cluster).unwrap_or_else(|_| {
+        let mut verdicts = cluster.judge_transactions().map_or(Vec::new(), |it| it.verdicts);
+        verdicts.push(("one primary", check::one_primary(&cluster.journal.answered_since(0))));
+        verdicts.push(("crashes", no_crashes(cluster)));
+        verdicts.append(&mut cluster.verdicts);
+        verdicts
+    });
+    verdicts.retain(|(_, verdict)| verdict.rank == Rank::Fail);
+    verdicts
+}
+
+fn no_crashes(cluster: &Cluster<'_>) -> Verdict {
+    let mut logs = cluster.logs();
+    if cluster.may_panic {
+        // The scenario has damaged files on purpose. A PANIC ends with SIGABRT, which is signal 6.
+        logs = logs.replace("PANIC:", "").replace("by signal 6", "");
+    }
+    check::no_crashes(&logs)
 }
 
 /// Waits until all standbys have replayed what the primary has flushed, and returns that LSN.

@@ -11,7 +11,8 @@
 //! ```
 //!
 //! A scenario is a function that causes faults, and waits for the results that they must have.
-//! It reports times, but fails only for a wrong order of events, or after a generous limit.
+//! It reports times, but fails only for a wrong order of events, or after a generous limit. If it
+//! misses a limit within a stall of the computer, it is repeated, and then skipped.
 #![warn(missing_docs)]
 
 mod check;
@@ -32,7 +33,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
 use pgraft_judge::{Rank, Verdict};
-use pgraft_servers::network;
+use pgraft_servers::{network, stalls};
 
 use cluster::Cluster;
 pub use options::{Input, Options};
@@ -63,7 +64,14 @@ pub fn run(input: &Input<'_>) -> Result<bool, String> {
     println!("{repeat}");
     let mut outcomes = Vec::new();
     for scenario in selected {
-        let outcome = run_one(input, &testbed, scenario, &folder.join(scenario.name))?;
+        let attempt = || run_one(input, &testbed, scenario, &folder.join(scenario.name));
+        let mut outcome = attempt()?;
+        for _ in 1..stalls::ATTEMPTS {
+            if let Some(stall) = outcome.stall() {
+                println!("REPEATED: {}: {stall}", scenario.name);
+                outcome = attempt()?;
+            }
+        }
         println!("{outcome}");
         outcomes.push(outcome);
     }
@@ -91,7 +99,15 @@ fn run_one(
         if cluster.is_skipped { Ok(Vec::new()) } else { evidence::check(&mut cluster) }
     }));
     let checked = checked.unwrap_or_else(|_| Err("the test has panicked".to_owned()));
-    let mut verdicts = checked.unwrap_or_else(|why| vec![("scenario", Verdict::fail(why, vec![]))]);
+    let mut stall = None;
+    let mut verdicts = match checked {
+        Ok(verdicts) => verdicts,
+        Err(why) if stalls::is_noted(&why) => {
+            stall = why.lines().next().map(str::to_owned);
+            evidence::failures_after_stall(&mut cluster)
+        }
+        Err(why) => vec![("scenario", Verdict::fail(why, vec![]))],
+    };
     // Such a scenario tests a checker: it does harm on purpose, and that checker must fail.
     if let Some(checker) = scenario.planted {
         verdicts = check::expect_failure(verdicts, checker);
@@ -99,7 +115,7 @@ fn run_one(
     let has_failed = verdicts.iter().any(|(_, verdict)| verdict.rank != Rank::Pass);
     // The report shows the cycles of dependencies that were found among the transactions.
     let cycles = std::mem::take(&mut cluster.cycles);
-    let mut notes = cluster.notes();
+    let mut notes = Vec::from_iter(stall.into_iter().chain(cluster.notes()));
     let journal = cluster.end(has_failed)?;
     notes.extend(report::phases(&journal));
     let outcome = Outcome {

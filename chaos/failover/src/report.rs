@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use pgraft_judge::history::{EventKind, FORMAT, HistoryEvent, Run};
 use pgraft_judge::{History, Rank};
 use pgraft_report::{Overview, OverviewLine, Verdict};
+use pgraft_servers::stalls;
 use pgraft_sql_chaos::timeline;
 use pgraft_transactions::check::{Cycle, Findings};
 use pgraft_transactions::jepsen;
@@ -37,6 +38,11 @@ impl Outcome {
     /// The worst rank among the verdicts. `None` if the scenario was skipped.
     pub(crate) fn rank(&self) -> Option<Rank> {
         self.verdicts.iter().map(|(_, verdict)| verdict.rank).max()
+    }
+
+    /// The missed time limit, if a stall is the reason why the scenario has no verdict.
+    pub(crate) fn stall(&self) -> Option<&String> {
+        self.notes.first().filter(|note| self.verdicts.is_empty() && stalls::is_noted(note))
     }
 
     fn failures(&self) -> Vec<String> {

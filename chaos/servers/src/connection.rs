@@ -3,13 +3,17 @@
 use std::fmt;
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, OnceLock, mpsc};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_postgres::{AsyncMessage, Client, Config, Error, NoTls, SimpleQueryMessage};
 
-use crate::PATIENCE;
+use crate::{PATIENCE, stalls};
+
+/// The SQLSTATEs of a server that has missed a time limit: the outcome is unknown, the statement is
+/// canceled, the session is ended, or there is no leader or primary.
+const TIMEOUT_CODES: [&str; 4] = ["40003", "57014", "57P01", "57P03"];
 
 /// The error of a failed statement.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,19 +28,33 @@ pub struct SqlFailure {
     pub hint: String,
     /// Whether the session can be used again.
     pub keeps_session: bool,
+    /// The [note](stalls::note) if a stall explains the failure.
+    pub stall: Box<str>,
 }
 
 impl SqlFailure {
     pub(crate) fn late(limit: Duration) -> SqlFailure {
-        SqlFailure { message: format!("no answer within {limit:?}"), ..SqlFailure::default() }
+        let message = format!("no answer within {limit:?}");
+        SqlFailure { message, stall: stalls::note(limit).into(), ..SqlFailure::default() }
+    }
+
+    fn with_stall(mut self, began: Instant) -> SqlFailure {
+        if TIMEOUT_CODES.contains(&self.code.as_str()) {
+            self.stall = stalls::note_for_request(began).into();
+        }
+        self
     }
 }
 
 impl fmt::Display for SqlFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let SqlFailure { code, message, detail, hint, .. } = self;
+        let SqlFailure { code, message, detail, hint, stall, .. } = self;
         write!(f, "{code}{}{message}", if code.is_empty() { "" } else { ": " })?;
-        [detail, hint].iter().filter(|it| !it.is_empty()).try_for_each(|it| write!(f, " / {it}"))
+        [detail, hint]
+            .iter()
+            .filter(|it| !it.is_empty())
+            .try_for_each(|it| write!(f, " / {it}"))?;
+        f.write_str(stall)
     }
 }
 
@@ -59,6 +77,7 @@ impl From<Error> for SqlFailure {
             detail: db.detail().unwrap_or_default().to_owned(),
             hint: db.hint().unwrap_or_default().to_owned(),
             keeps_session: db.parsed_severity() == Some(tokio_postgres::error::Severity::Error),
+            stall: Box::default(),
         }
     }
 }
@@ -104,9 +123,10 @@ impl Connection {
                 format!("user=postgres dbname=postgres host='{host}' port={port} {shared}")
                     .parse()?;
             let limit = config.get_connect_timeout().copied().unwrap_or(PATIENCE);
+            let began = Instant::now();
             failure = match timeout(limit, Connection::open_one(host, &config)).await {
                 Ok(Ok(connection)) => return Ok(connection),
-                Ok(Err(error)) => error.into(),
+                Ok(Err(error)) => SqlFailure::from(error).with_stall(began),
                 Err(_) => SqlFailure::late(limit),
             };
         }
@@ -136,13 +156,14 @@ impl Connection {
         limit: Duration,
         request: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, SqlFailure> {
+        let began = Instant::now();
         let Ok(result) = timeout(limit, request).await else {
             self.task.abort();
             return Err(SqlFailure::late(limit));
         };
         result.map_err(|error| match self.end.get() {
-            Some(reason) if error.is_closed() => reason.clone(),
-            _ => error.into(),
+            Some(reason) if error.is_closed() => reason.clone().with_stall(began),
+            _ => SqlFailure::from(error).with_stall(began),
         })
     }
 

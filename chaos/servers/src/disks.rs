@@ -7,7 +7,9 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::Ordering;
 
+use crate::stalls::BLOCKED_DISKS;
 use crate::{PATIENCE, at, poll, run};
 
 /// `EXT4_IOC_SHUTDOWN`, and its flag that flushes neither the data nor the journal.
@@ -97,6 +99,7 @@ impl Blockage {
         let mut shell = Command::new("sh");
         shell.args(["-c", script]).arg(&disk.0).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut blockage = Blockage(shell.process_group(0).spawn().map_err(at(&disk.0))?);
+        BLOCKED_DISKS.fetch_add(1, Ordering::Relaxed);
         match blockage.0.stdout.take().expect("it is piped").read_exact(&mut [0]) {
             Ok(()) => Ok(blockage),
             Err(_) => Err(format!("fsfreeze cannot block {}", disk.0.display())),
@@ -107,5 +110,6 @@ impl Blockage {
 impl Drop for Blockage {
     fn drop(&mut self) {
         let _input_is_closed_first = self.0.wait();
+        BLOCKED_DISKS.fetch_sub(1, Ordering::Relaxed);
     }
 }

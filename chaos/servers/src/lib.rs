@@ -6,7 +6,8 @@
 //! one many times. [`leaders`] waits for a leader and watches the elections. [`network`] creates
 //! namespaces and cuts or delays the links between them, and [`disks`] can be filled or lose power.
 //! [`Sql`] is a session. [`writer`] finds lost writes, and [`page`] runs the code blocks of the
-//! manual. [`wire`] sends single messages of the protocol.
+//! manual. [`wire`] sends single messages of the protocol. [`stalls`] tells a hang from a busy
+//! computer.
 //!
 //! Servers end with the thread that started them, so they never outlive a test.
 
@@ -23,6 +24,7 @@ mod poll;
 mod process;
 mod server;
 mod sql;
+pub mod stalls;
 pub mod wire;
 pub mod writer;
 

@@ -116,7 +116,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// Creates the bridge. Call [`enter`] first, and this function only once.
+    /// Creates the bridge. Call [`enter`] first, and [`Network::remove`] before the next call.
     pub fn new() -> Result<Network, String> {
         // `ip netns` stores names in /run, so this program needs its own /run.
         run(Command::new("mount").args(["-t", "tmpfs", "pgraft", "/run"]))?;
@@ -130,6 +130,15 @@ impl Network {
         ip(&format!("address add {CLIENTS}/24 dev nodes"))?;
         ip("link set nodes up")?;
         Ok(Network::default())
+    }
+
+    /// Removes the bridge and the namespaces of the nodes.
+    pub fn remove(&mut self) -> Result<(), String> {
+        for node in std::mem::take(&mut self.rules).into_keys() {
+            ip(&format!("link delete port{node}"))?;
+            ip(&format!("netns delete n{node}"))?;
+        }
+        ip("link delete nodes").map(drop)
     }
 
     /// Adds a node to the bridge.

@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use crate::stalls;
+
 /// The time for a step that must succeed, even on a busy computer.
 pub const PATIENCE: Duration = Duration::from_secs(90);
 /// Pause between two checks.
@@ -27,9 +29,11 @@ pub fn poll<T>(at_most: Duration, mut probe: impl FnMut() -> Option<T>) -> Optio
 /// # Panics
 /// If the condition does not become true in time.
 pub fn until<T>(what: &str, probe: impl FnMut() -> Option<T>) -> T {
-    match poll(Duration::from_secs(60), probe) {
+    const LIMIT: Duration = Duration::from_secs(60);
+    stalls::measure();
+    match poll(LIMIT, probe) {
         Some(found) => found,
-        None => panic!("waited 60 s in vain until {what}"),
+        None => panic!("waited 60 s in vain until {what}{}", stalls::note(LIMIT)),
     }
 }
 

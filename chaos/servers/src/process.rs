@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use crate::until;
+use crate::{stalls, until};
 
 /// How often [`Process::suspend`] looks whether a process has stopped, a millisecond apart. One
 /// that waits for a disk stops only afterwards.
@@ -39,6 +39,7 @@ impl Process {
     /// # Errors
     /// If the file cannot be opened or the program does not start.
     pub fn start(command: &mut Command, log: &Path) -> io::Result<Process> {
+        stalls::measure();
         let log = File::options().create(true).append(true).open(log)?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn().map(Process)
     }
@@ -159,12 +160,12 @@ pub(crate) fn wait_gone(pids: &[u32]) {
     until("the processes are gone", || pids.iter().all(|pid| is_gone(*pid)).then_some(()));
 }
 
-fn threads(pid: u32) -> impl Iterator<Item = u32> {
+pub(crate) fn threads(pid: u32) -> impl Iterator<Item = u32> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     threads.filter_map(|thread| thread.file_name().to_str()?.parse().ok())
 }
 
-fn children_of(pid: u32) -> Vec<u32> {
+pub(crate) fn children_of(pid: u32) -> Vec<u32> {
     let list = |thread| fs::read_to_string(format!("/proc/{pid}/task/{thread}/children"));
     let lists: Vec<String> = threads(pid).flat_map(list).collect();
     lists.iter().flat_map(|list| list.split_whitespace()).flat_map(str::parse).collect()
@@ -182,7 +183,11 @@ fn is_gone(pid: u32) -> bool {
 
 /// The state letter of a process in /proc.
 fn state(pid: u32) -> Option<char> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    state_in(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+}
+
+/// The state letter in the text of a file `stat`.
+pub(crate) fn state_in(stat: &str) -> Option<char> {
     // The process name before the state may contain any character, even a parenthesis.
     stat.rsplit_once(") ")?.1.chars().next()
 }

@@ -158,7 +158,7 @@ impl<'a> Connection<'a> {
                     b"CMDH".map(|field| text((pq.error_field)(result, field.into())));
                 match code.is_empty() {
                     true => self.failure(),
-                    false => SqlFailure { code, message, detail, hint, keeps_session: false },
+                    false => SqlFailure { code, message, detail, hint, ..SqlFailure::default() },
                 }
             });
             (pq.clear)(result);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use pgraft_judge::history::{EventKind, Role};
 use pgraft_servers::network::Network;
-use pgraft_servers::{Process, poll};
+use pgraft_servers::{Process, poll, stalls};
 
 use super::program::{Node, Site};
 use crate::clients::roster::Roster;
@@ -206,7 +206,11 @@ impl Cluster {
             if poll(left, || place.node.has_ended().then_some(())).is_none() {
                 place.node.kill();
                 let says = format!("n{number} runs after {STOP_TIMEOUT:?}");
-                self.journal.violation("nodes stop when asked", says);
+                self.journal.missed_limit(
+                    "nodes stop when asked",
+                    says,
+                    &stalls::note(STOP_TIMEOUT),
+                );
             }
         }
     }

@@ -253,13 +253,21 @@ fn get(socket: &Path, key: &str, stale: bool) -> Result<Option<String>, Failure>
 /// Sends a request. The inner error is a rejection by the machine. A broken connection is a failure
 /// of the kind `Unknown`.
 fn ask(socket: &Path, op: Op, wait: Duration) -> Result<Result<Vec<u8>, String>, Failure> {
+    use pgraft_node::rpc::FailureKind::{NoLeader, NoQuorum, Unknown};
+    let began = std::time::Instant::now();
+    let with_stall = |mut failure: Failure| {
+        if matches!(failure.kind, Unknown | NoLeader | NoQuorum) {
+            failure.message += &pgraft_servers::stalls::note_for_request(began);
+        }
+        failure
+    };
     let unknown = |error: pgraft_node::client::ClientError| {
-        Failure::new(pgraft_node::rpc::FailureKind::Unknown, error.to_string())
+        with_stall(Failure::new(Unknown, error.to_string()))
     };
     let mut client = Client::connect(socket, wait).map_err(unknown)?;
     match client.ask(op).map_err(unknown)? {
         Answer::Outcome { outcome, .. } => Ok(outcome.map_err(|rejection| rejection.message)),
-        Answer::Failed(failure) => Err(failure),
+        Answer::Failed(failure) => Err(with_stall(failure)),
         other => panic!("unexpected answer {other:?}"),
     }
 }

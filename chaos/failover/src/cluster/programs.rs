@@ -89,7 +89,8 @@ impl Cluster<'_> {
         for (node, before) in nodes.iter().zip(before) {
             let starts = self.started_programs(*node).split_off(before);
             if let Some(program) = starts.iter().find(|it| programs.contains(&it.as_str())) {
-                return Err(format!("n{node} has started {program}, which it should not need"));
+                let why = format!("n{node} has started {program}, which it should not need");
+                return Err(self.note_stall()(why));
             }
         }
         Ok(result)

@@ -10,7 +10,7 @@ use std::thread;
 use std::time::Duration;
 
 use pgraft_run_types::status::Role;
-use pgraft_servers::{PATIENCE, poll};
+use pgraft_servers::{PATIENCE, poll, stalls};
 
 use super::Cluster;
 
@@ -19,6 +19,9 @@ const FAILOVER_MARGIN: u64 = 4;
 
 /// The default of `--failover-after`, in seconds.
 const FAILOVER_AFTER: u64 = 2;
+
+/// A scenario notices the effect of a stall within this time.
+const RECENT: Duration = Duration::from_secs(45);
 
 /// Formats microseconds like `2.30 s`.
 pub(crate) fn format_seconds(us: u64) -> String {
@@ -55,9 +58,23 @@ impl Cluster<'_> {
             let last = self.log_since(node, 0).lines().next_back().unwrap_or("").to_owned();
             Some(Err(format!("n{node} has ended with {status} before {what}: {last}")))
         });
-        result.unwrap_or_else(|| {
-            Err(format!("waited in vain until {what}\n{}", self.describe_servers()))
-        })
+        result.unwrap_or_else(|| Err(self.timeout_message(what, limit)))
+    }
+
+    /// The error of a wait that has just reached its limit.
+    pub(crate) fn timeout_message(&self, what: &str, limit: Duration) -> String {
+        format!("waited in vain until {what}{}\n{}", stalls::note(limit), self.describe_servers())
+    }
+
+    /// For an error that reports a needless failover or restart, and never for a wrong answer: notes
+    /// a recent stall that was as long as `--failover-after`. Such a server is rightly replaced.
+    pub(crate) fn note_stall(&self) -> impl Fn(String) -> String + use<> {
+        let failover_after = Duration::from_secs(self.failover_after.unwrap_or(FAILOVER_AFTER));
+        move |mut why| {
+            let note = stalls::note_for_any_time(RECENT, 2 * failover_after);
+            why.insert_str(why.find('\n').unwrap_or(why.len()), &note);
+            why
+        }
     }
 
     /// Like [`Cluster::wait_for`], for a condition.
@@ -230,7 +247,10 @@ impl Cluster<'_> {
             self.wait_until(&format!("{words} succeeds"), |it| it.pgraft(node, &words).is_ok())?;
         }
         let primary = self.heal_and_start_all()?;
-        (primary == node).then_some(()).ok_or(format!("n{primary} leads instead of n{node}"))
+        (primary == node)
+            .then_some(())
+            .ok_or(format!("n{primary} leads instead of n{node}"))
+            .map_err(self.note_stall())
     }
 }
 

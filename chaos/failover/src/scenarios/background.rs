@@ -70,9 +70,11 @@ pub(super) fn quiet_checks(cluster: &mut Cluster<'_>) -> Result<(), String> {
     // The first line of this file is the postmaster's pid. With this limit, its forks fail.
     cluster.shell(a, "prlimit --nproc=1 --pid $(head -1 postmaster.pid)")?;
     cluster.wait_for_status_text(a, "cannot start a process")?;
-    cluster.require_for_seconds(16, "a primary that nobody may replace stays open", |it| {
-        it.status_of(a).open
-    })?;
+    cluster
+        .require_for_seconds(16, "a primary that nobody may replace stays open", |it| {
+            it.status_of(a).open
+        })
+        .map_err(cluster.note_stall())?;
     cluster.pgraft(a, "failover resume")?;
     cluster.wait_until("a postmaster that cannot fork is replaced", |it| {
         it.overview_on(a).epoch > epoch

@@ -340,7 +340,8 @@ pub(super) fn bad_values(cluster: &mut Cluster<'_>) -> Result<(), String> {
     require(
         cluster.wait_until_stable()? == a && cluster.overview_on(a).epoch == epoch,
         "the primary has changed",
-    )?;
+    )
+    .map_err(cluster.note_stall())?;
     cluster.wait_for_status_text(a, "settings have failed")?;
     [a, c].iter().try_for_each(|node| cluster.shell(*node, library).map(drop))?;
     cluster.forbid_starts(&[PG_REWIND, PG_BASEBACKUP], &all, restart)?;

@@ -407,9 +407,11 @@ pub(super) fn disks(cluster: &mut Cluster<'_>) -> Result<(), String> {
     fs::remove_file(home.join("space/filler")).map_err(at(&home))?;
     cluster.pgraft(b, "failover pause")?;
     let blockage = Blockage::begin(&cluster.disks[TABLESPACE_DISK])?;
-    cluster.require_for_seconds(16, "a primary that nobody replaces goes on", |it| {
-        commit_marker(it, a).is_ok()
-    })?;
+    cluster
+        .require_for_seconds(16, "a primary that nobody replaces goes on", |it| {
+            commit_marker(it, a).is_ok()
+        })
+        .map_err(cluster.note_stall())?;
     drop(blockage);
     cluster.pgraft(b, "failover resume")?;
     for disk in [TABLESPACE_DISK, TABLES_DISK] {

@@ -145,6 +145,7 @@ pub(super) fn disk(cluster: &mut Cluster<'_>) -> Result<(), String> {
         "the WAL for the absent standby was kept",
     )?;
     require(cluster.overview_on(1).epoch == epoch, "there was a takeover")
+        .map_err(cluster.note_stall())
 }
 
 /// The slot of the dead standby `c` keeps old rows through its `xmin`. The status must say so, and

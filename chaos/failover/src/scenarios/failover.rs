@@ -273,9 +273,11 @@ pub(super) fn bad_links(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let [a, b, c] = bootstrap_three(cluster)?;
     let epoch = cluster.overview_on(a).epoch;
     let require_no_failover_for = |cluster: &mut Cluster<'_>, seconds| {
-        cluster.require_for_seconds(seconds, "there is no takeover", |it| {
-            it.overview_on(a).epoch <= epoch
-        })?;
+        cluster
+            .require_for_seconds(seconds, "there is no takeover", |it| {
+                it.overview_on(a).epoch <= epoch
+            })
+            .map_err(cluster.note_stall())?;
         cluster.wait_for_commits(1)
     };
     cluster.forbid_starts(&[POSTGRES, PG_REWIND, PG_BASEBACKUP], &[a, b, c], |cluster| {
@@ -303,7 +305,8 @@ pub(super) fn bad_links(cluster: &mut Cluster<'_>) -> Result<(), String> {
         require(
             cluster.heal_and_start_all()? == a && cluster.overview_on(a).epoch == epoch,
             "there was a takeover",
-        )?;
+        )
+        .map_err(cluster.note_stall())?;
         let longest = cluster.journal.longest_pause_us(since_us, cluster.journal.now_us());
         cluster.add_to_report(format!("no takeover; longest pause {}", format_seconds(longest)));
         Ok(())

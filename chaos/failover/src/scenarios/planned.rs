@@ -126,7 +126,9 @@ pub(super) fn replace_authority(
     let reload = |cluster: &mut Cluster<'_>| {
         cluster.record_event("reload the certificates");
         servers.iter().for_each(|node| cluster.process(*node).signal(libc::SIGHUP));
-        cluster.require_for_seconds(3, "the primary stays open", |it| it.status_of(primary).open)
+        cluster
+            .require_for_seconds(3, "the primary stays open", |it| it.status_of(primary).open)
+            .map_err(cluster.note_stall())
     };
     write("ca.crt", &[read(&used.join("ca.crt"))?, read(&new.join("ca.crt"))?].concat())?;
     reload(cluster)?;
@@ -157,4 +159,5 @@ pub(super) fn certificates(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster.heal_and_start_all()? == a && cluster.overview_on(a).epoch == epoch,
         "there was a takeover",
     )
+    .map_err(cluster.note_stall())
 }

@@ -161,7 +161,8 @@ fn check_special_standbys(cluster: &mut Cluster<'_>) -> Result<(), String> {
         servers_behind_read_port(it) == [b].into()
     })?;
     require(cluster.status_of(c).health.blank, "the blank standby has caught up too early")?;
-    require(cluster.heal_and_start_all()? == a, "there was a takeover")?;
+    require(cluster.heal_and_start_all()? == a, "there was a takeover")
+        .map_err(cluster.note_stall())?;
     expect_roles(cluster, a, &[b, c])?;
 
     cluster.kill(&[a, b]);

@@ -75,6 +75,7 @@ pub(super) fn full_raft_disks(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster.heal_and_start_all()? == 1 && cluster.overview_on(1).epoch == epoch,
         "there was a takeover",
     )
+    .map_err(cluster.note_stall())
 }
 
 /// Raises `max_connections` only on the primary. The standbys need that value to replay its WAL, so

@@ -176,7 +176,8 @@ pub(super) fn idle_reader(cluster: &mut Cluster<'_>) -> Result<(), String> {
     // `a` must be the primary, and its slot must still offer the message that `write` has emitted
     // with this prefix.
     let require_unread_on_a = |it: &mut Cluster<'_>, prefix| {
-        require(it.wait_until_stable()? == a, &format!("n{a} is not the primary"))?;
+        require(it.wait_until_stable()? == a, &format!("n{a} is not the primary"))
+            .map_err(it.note_stall())?;
         it.wait_for_sql(a, &format!("{} WHERE data ~ 'prefix: {prefix}'", changes("peek")), "1")
     };
     let write = |prefix| format!("SELECT pg_logical_emit_message(true, '{prefix}', '')");

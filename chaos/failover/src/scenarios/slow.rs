@@ -27,6 +27,7 @@ fn require_harmless(
         disturb(it).and_then(|()| it.wait_for_commits(10))
     })?;
     require(cluster.overview_on(1).epoch == epoch, "another primary was appointed")
+        .map_err(cluster.note_stall())
 }
 
 /// Sends a signal to the process with this title on each of these servers.
@@ -80,7 +81,9 @@ pub(super) fn replay_backlog(cluster: &mut Cluster<'_>) -> Result<(), String> {
 
     // While a switchover waits for the replay, the primary must accept clients (`open`).
     let _command = cluster.spawn_pgraft(a, &format!("failover switch n{b}"))?;
-    cluster.require_for_seconds(3, "the primary serves", |it| it.status_of(a).open)?;
+    cluster
+        .require_for_seconds(3, "the primary serves", |it| it.status_of(a).open)
+        .map_err(cluster.note_stall())?;
     let since_us = cluster.record_event("the replay continues");
     signal_process(cluster, &[b, c], "startup", libc::SIGCONT)?;
     require(cluster.wait_for_new_primary(since_us, a)? == b, "the switchover has not waited")
@@ -100,7 +103,8 @@ pub(super) fn slow_bystander(cluster: &mut Cluster<'_>) -> Result<(), String> {
         !cluster.log_since(a, 0).contains("does not catch up"),
         "the replay has stayed paused",
     )?;
-    require(cluster.heal_and_start_all()? == b, "the successor is not the primary")?;
+    require(cluster.heal_and_start_all()? == b, "the successor is not the primary")
+        .map_err(cluster.note_stall())?;
 
     // Then the replay is frozen, so that pgraft cannot resume it.
     cluster.pgraft(b, &format!("failover prefer n{a}"))?;
@@ -125,7 +129,9 @@ pub(super) fn stalled_disks(cluster: &mut Cluster<'_>) -> Result<(), String> {
         // The disks work again when this value is dropped.
         let _stalls = Result::<Vec<_>, _>::from_iter(disks.map(Blockage::begin))?;
         let reads = |_: &Cluster<'_>| reader.borrow_mut().ask("SELECT 1").is_ok();
-        cluster.require_for_seconds(PATIENCE_SECONDS, "reads work", reads)
+        cluster
+            .require_for_seconds(PATIENCE_SECONDS, "reads work", reads)
+            .map_err(cluster.note_stall())
     };
     require_harmless(cluster, |cluster| stall(cluster, &[1, 2, 3]))?;
     // Of three servers, a failover needs both standbys.

@@ -11,6 +11,7 @@ mod rules;
 use std::collections::BTreeMap;
 use std::fs;
 
+use pgraft_servers::stalls;
 use rand::RngExt as _;
 
 use self::operations::{OPERATIONS, Operation, Victim};
@@ -184,6 +185,7 @@ impl Tally {
                     println!("   {case}: pause {}", format_seconds(pause_us));
                     self.longest_us = self.longest_us.max(pause_us);
                 }
+                Err(why) if stalls::is_noted(&why) && self.broken.is_empty() => return Err(why),
                 Err(why) => {
                     println!("   {case}: FAILED: {why}");
                     self.broken.push(case.to_string());

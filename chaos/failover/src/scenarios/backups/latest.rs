@@ -174,7 +174,8 @@ fn check_successor_with_little_room(
     // With a working archiver, n2 can fetch and archive the rest, a part at a time.
     [1, 2].into_iter().try_for_each(|node| resume_archiver(cluster, node))?;
     cluster.heal_and_start_all().and_then(|_| wait_for_usable_archive(cluster, 2))?;
-    require(cluster.overview_on(2).epoch == epoch, "the successor has failed")?;
+    require(cluster.overview_on(2).epoch == epoch, "the successor has failed")
+        .map_err(cluster.note_stall())?;
     require_complete_archive(cluster, tool, 2)?;
     Ok(())
 }

@@ -142,7 +142,7 @@ fn wait_despite_exit(
         cluster.has_just_ended(victim);
         holds(cluster).then_some(())
     });
-    held.ok_or_else(|| format!("waited in vain until {what}\n{}", cluster.describe_servers()))
+    held.ok_or_else(|| cluster.timeout_message(what, PATIENCE))
 }
 
 impl Case<'_> {

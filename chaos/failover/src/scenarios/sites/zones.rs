@@ -69,12 +69,15 @@ pub(crate) fn named(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let epoch = cluster.overview_on(a).epoch;
     let b = cluster.other_servers(a)[0];
     let cut = cluster.cut_links(links_between(&[a], &[b]), Packets::All)?;
-    cluster.require_for_seconds(cluster.failover_wait_seconds(), "the primary stays", |it| {
-        it.overview_on(a).epoch == epoch
-    })?;
+    cluster
+        .require_for_seconds(cluster.failover_wait_seconds(), "the primary stays", |it| {
+            it.overview_on(a).epoch == epoch
+        })
+        .map_err(cluster.note_stall())?;
     cluster.wait_for_commits(5)?;
     cluster.heal(cut)?;
-    require(cluster.wait_until_stable()? == a, "a cut between two zones has caused a takeover")?;
+    require(cluster.wait_until_stable()? == a, "a cut between two zones has caused a takeover")
+        .map_err(cluster.note_stall())?;
     cluster.isolate(4)?;
     let since_us = cluster.kill(&[a]);
     cluster.wait_for_new_primary(since_us, a).map(drop)

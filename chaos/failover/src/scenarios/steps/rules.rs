@@ -12,6 +12,7 @@ use std::fmt;
 use std::time::Duration;
 
 use pgraft_run_types::status::Role;
+use pgraft_servers::stalls;
 
 use super::super::require;
 use super::operations::{Operation, OperationRun, Victim};
@@ -88,7 +89,9 @@ pub(super) fn run(
         let commits = |it: &Cluster<'_>| !it.journal.commits_since(since_us).is_empty();
         let holds =
             running.wait(cluster, LIMIT, |it, running| commits(it) || !running.can_spare(it, node));
-        require(holds, "no server takes commits")?;
+        holds
+            .then_some(())
+            .ok_or_else(|| format!("no server takes commits{}", stalls::note(LIMIT)))?;
         let pause_us = cluster.journal.longest_pause_us(began_us, cluster.journal.now_us());
         // The pause counts as 0 if no commit was possible, or if the test had deleted the cluster.
         Ok(if commits(cluster) && case.operation != Operation::Bootstrap { pause_us } else { 0 })
