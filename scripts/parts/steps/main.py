@@ -99,8 +99,10 @@ def main() -> None:
             if not report.names("failed"):
                 runner.run(queue)
     # The lower levels must work without root. Whoever names a test, or asks for the promises, needs each result.
-    allows_skips = not given.names and max(given.levels or [Level.SAMPLE]) <= Level.CI
-    sys.exit(0 if report.conclude(allows_skips) else 1)
+    is_quick = not given.names and max(given.levels or [Level.SAMPLE]) <= Level.CI
+    # Nobody reads the output of a CI that has passed, and root can install all that the tests need.
+    lacks_nothing = os.environ.get("CI") == "true" and os.getuid() == 0
+    sys.exit(0 if report.conclude(allows_skips=is_quick and not lacks_nothing, allows_stalls=is_quick) else 1)
 
 
 if __name__ == "__main__":

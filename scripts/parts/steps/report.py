@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from steps import stalls
 from steps.costs import Cost
 from steps.step import Entry
 
@@ -55,12 +56,13 @@ class Report:
             cpu = sum(it.cost.cpu for it in done)
             self.say(f"{time.monotonic() - self.began:5.0f} s  {step:20} {cpu:5.0f} s of CPU time  {counts}")
 
-    def conclude(self, allows_skips: bool) -> bool:
-        """Prints the summary. Returns whether the exit code is 0."""
+    def conclude(self, allows_skips: bool, allows_stalls: bool = False) -> bool:
+        """Prints the summary. Returns whether the exit code is 0. `allows_stalls` allows only the skips after a stall."""
         skips = [it for it in self.results if it.verdict == "skipped"]
         for reason in dict.fromkeys(it.reason for it in skips):
             names = " ".join(it.entry.name for it in skips if it.reason == reason)
-            self.say(f"skipped: {reason}\n  when that is provided, run: scripts/test {names}")
+            remedy = "the computer is less busy" if stalls.NOTE in reason else "that is provided"
+            self.say(f"skipped: {reason}\n  when {remedy}, run: scripts/test {names}")
         tests = Counter(it.verdict for it in self.results if it.entry.step != BUILD)
         passed, failed = tests["passed"] + tests["passed before"], self.names("failed")
         earlier = f" ({tests['passed before']} of them before, with the same files)" if tests["passed before"] else ""
@@ -73,4 +75,5 @@ class Report:
             self.say("FAILED: interrupted; the same command continues")
         else:
             self.say(f"INCOMPLETE: nothing has failed, but {len(skips)} skipped" if skips else "PASSED")
-        return not (failed or left or (skips and not allows_skips))
+        are_allowed = all(allows_skips or (allows_stalls and stalls.NOTE in it.reason) for it in skips)
+        return are_allowed and not (failed or left)

@@ -7,7 +7,7 @@ from steps.sources import CHAOS, DEMO, FAILOVER, NODE, SERVER, Package
 from steps.step import Entry, Kind, Level, Step
 
 HARNESS = "pgraft-servers chaos/deployments/"
-PACKAGES = f"{SERVER} {HARNESS} scripts/package scripts/parts/copyright scripts/kubernetes/"
+PACKAGES = f"{SERVER} {HARNESS} scripts/package scripts/parts/copyright scripts/parts/manual scripts/kubernetes/"
 PROGRAMS = "extension verifiers"
 TRANSACTIONS = "pgraft-chaos chaos/deployments/test-transactions docs/TRANSACTIONS.md"
 # The simulated scenarios that docs/GUARANTEES.md names.
@@ -91,7 +91,8 @@ def sql_version(major: int, package: Package) -> Entry:
 def all_steps(packages: dict[str, Package]) -> list[Step]:
     tidy = [f"pgraft-tidy:{it.option}" for it in packages["pgraft-tidy"].programs]
     rules = ["cargo fmt --all --check", *(f"tests {it.replace(':', ' ')}" for it in tidy),
-             "python3 -B -m unittest --quiet --buffer steps.tests.test_queue steps.tests.test_steps"]
+             "python3 -B -m unittest --quiet --buffer steps.tests.test_queue steps.tests.test_steps",
+             "python3 -B -m unittest discover --quiet --start-directory scripts/parts/tests"]
     return [
         Step("formatting, rules for sources, links of the manual",
              [Entry("tidy", "; ".join(rules), "./", " ".join(tidy), Level.SAMPLE, Kind.COMPUTING)]),
@@ -102,6 +103,7 @@ def all_steps(packages: dict[str, Package]) -> list[Step]:
         ]),
         Step("real nodes and servers under real faults", [
             faults("nodes", "real --seconds 20", Level.SAMPLE),
+            faults("planted-hang", "planted_hang", Level.CI),
             faults("etcd-api", "real etcd-api --seconds 20", Level.CI),
             faults("postgres", "needs_root; real --postgres --seconds 15", Level.CI),
             faults("postgres-cache", "needs_root; real read-leases --postgres --seconds 15", Level.CI),
@@ -132,5 +134,6 @@ def all_steps(packages: dict[str, Package]) -> list[Step]:
         *planted.steps(),
         *deployments(),
         Step("the manual as a website",
-             [Entry("website", "scripts/docs", "README.md docs/ CHANGELOG.md scripts/docs", "tools", kind=Kind.COMPUTING)]),
+             [Entry("website", "scripts/docs", "README.md docs/ CHANGELOG.md scripts/docs scripts/parts/manual", "tools",
+                    kind=Kind.COMPUTING)]),
     ]

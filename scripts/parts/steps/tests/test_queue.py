@@ -6,12 +6,14 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from steps import costs, sources
+from steps import costs, sources, stalls
 from steps.costs import Cost
 from steps.report import Report
 from steps.runner import Runner
 from steps.schedule import Schedule
 from steps.step import Entry, Kind
+
+LATE = f"waited in vain {stalls.NOTE} 50 s)"
 
 
 def started(*rows):
@@ -79,7 +81,26 @@ class Results(unittest.TestCase):
         for allows_skips in (False, True):
             is_good, lines = self.run_step(allows_skips, kills="id() { echo 1000; }; failover 17 kills", good="true")
             self.assertEqual((is_good, self.remembered()), (allows_skips, ["step/good"]))
+            self.assertFalse(self.runner.report.conclude(allows_skips=False, allows_stalls=True))
             self.assertRegex("\n".join(lines), "need root\n.*scripts/test step/kills\n1 passed, 0 failed, 1 skipped.*\nINCOMPLETE")
+
+    def fail_with(self, *panics):
+        """A command that prints what `cargo test` does for tests with these panics, and counts its runs."""
+        tests = "".join(f"---- t stdout ----\n\nthread 't' panicked at t.rs:1:1:\n{it}\n\n" for it in panics)
+        Path(self.folder, "output").write_text(f"{tests}test result: FAILED. 1 passed; {len(panics)} failed; 0 ignored\n")
+        return f"echo run >> {self.folder}/runs; cat {self.folder}/output; false"
+
+    def test_a_limit_that_is_missed_in_a_stall_is_repeated_and_then_skipped(self):
+        is_good, lines = self.run_step(late=self.fail_with(LATE, LATE))
+        self.assertEqual((is_good, self.remembered(), Path(self.folder, "runs").read_text()), (False, [], "run\nrun\n"))
+        self.assertRegex("\n".join(lines), "less busy, run: scripts/test step/late\n0 passed, 0 failed, 1 skipped")
+        self.assertTrue(self.runner.report.conclude(allows_skips=False, allows_stalls=True))
+        self.assertIn(f'"{stalls.NOTE}"', Path("chaos/servers/src/stalls.rs").read_text())
+
+    def test_canary_a_stall_excuses_neither_a_hang_nor_a_wrong_answer(self):
+        for panics in [("waited in vain",), (LATE, "wrong answer"), (f"{LATE}\nthread 'u' panicked at u.rs:\nwrong",)]:
+            self.assertEqual(self.run_step(True, bad=self.fail_with(*panics))[1][-1], "FAILED: step/bad")
+        self.assertEqual(Path(self.folder, "runs").read_text(), "run\n" * 3)
 
     def test_canary_an_interrupted_run_does_not_pass(self):
         self.assertFalse(Report([Entry("step", "true")]).conclude(allows_skips=True))
