@@ -38,11 +38,20 @@ PARTS = {
     "nodes/processes": ["swaps::", "releases::", "survival::"],
     "models/lib": ["driver::", "failover::", "machine::", "store::"],
     "nodes-slow/processes": ["full_disk"],
+    "libraries/failover-sim-operator": ["canary"],
+    "libraries/failover-sim-simulation": ["canary"],
 }
 SAMPLE = {
     "nodes/processes-swaps", "nodes/processes-releases", "nodes/processes-survival", "sql/pages", "sql/smoke",
     "sql/releases", "machines/tutorial", "models/lib-driver", "modules/kv-scripts", "modules/failover-decide",
     "libraries/replica-it", "libraries/store-it", "libraries/supervisor-keeper", "libraries/run-lib",
+}
+# CI leaves these to --promises. They need much CPU time, and no bug in chaos/mutants is found only by them.
+COSTLY = {
+    "nodes/etcd", "sql/lock_queues", "machines/behaviour", "machines/check", "machines/findings", "simulation/determinism",
+    "simulation/program", "modules/example-agreement-it", "modules/hostile-host", "modules/hostile-random",
+    "libraries/failover-sim-operator-canary", "libraries/failover-sim-simulation-canary", "libraries/monitor-it",
+    "libraries/report-report",
 }
 # The slow tests that a guarantee needs. They compile nothing.
 PROMISED = {"nodes-slow/processes-full_disk", "sql-slow/postgresql_tools", "sql-slow/releases"}
@@ -62,7 +71,8 @@ def entries(step: str, group: Group, package: str, program: Program) -> Iterator
     for name, words in filters.items():
         command = f"tests {package} {program.option} {words}"
         if not step.endswith("-slow"):
-            yield Entry(name, command, inputs, needs, Level.SAMPLE if name in SAMPLE else Level.CI, kind)
+            level = Level.SAMPLE if name in SAMPLE else Level.PROMISES if name in COSTLY else Level.CI
+            yield Entry(name, command, inputs, needs, level, kind)
         elif name in PROMISED:
             yield Entry(name, f"slow_{command}", inputs, f"tools {needs}", Level.PROMISES, kind)
         else:

@@ -27,7 +27,7 @@ def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="scripts/test", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help="run these steps, or single entries as STEP/ENTRY")
     for level, about in [
-        (Level.CI, "run all quick tests, and the lints"),
+        (Level.CI, "run most quick tests, and the lints"),
         (Level.PROMISES, "also run a test of each guarantee, and each scenario; needs root on Debian 12, and micromamba"),
         (Level.ALL, "run everything; needs the same"),
     ]:

@@ -11,7 +11,8 @@ from steps.step import Entry, Level, Step
 SOURCE = Path("chaos/failover/src/scenarios.rs").read_text()
 NUMBERS = {name: int(number) for number, name in re.findall(r'scenario\((\d+), "(.*?)"', SOURCE)}
 QUICK: list[str] = re.findall(r'QUICK: &str =\s*"(.*?)"', SOURCE)[0].split(",")
-SAMPLE = ["kills", "cut-off", "canary"]
+# The other quick scenarios find no planted bug of their own, so they are left to --promises.
+LEVELS = {"kills": Level.SAMPLE, "cut-off": Level.SAMPLE, "canary": Level.SAMPLE, "prepared": Level.CI, "canary-sync": Level.CI}
 # They run the code that depends on the version: WAL records, rewinds, prepared transactions, slots, settings and reads.
 OF_VERSIONS = ["kills", "cut-record", "rewind-primary", "prepared", "subscriber", "physical-slots", "shared-settings",
                "fresh-messages"]
@@ -75,7 +76,7 @@ def steps() -> list[Step]:
 
     return [
         Step("a selection of the failover's scenarios",
-             [entry(f"failover/{it}", f"{it} --quick", Level.SAMPLE if it in SAMPLE else Level.CI) for it in QUICK]),
+             [entry(f"failover/{it}", f"{it} --quick", LEVELS.get(it, Level.PROMISES)) for it in QUICK]),
         once("failover-takeover", "kills, cuts, restores and promotions", "1-12"),
         once("failover-changes", "rewinds, switchovers, members and resources", "13-21"),
         once("failover-tools", "backups, subscribers, proxies and alerts", "22-24,alerts",

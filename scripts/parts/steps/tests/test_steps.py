@@ -83,7 +83,7 @@ class Steps(unittest.TestCase):
     def test_the_table_names_only_what_exists(self):
         files, names = sources.all_files(), {it.name for it in ENTRIES}
         self.assertEqual(len(names), len(ENTRIES))
-        self.assertLessEqual({*cargo_tests.SAMPLE, *cargo_tests.PROMISED, *cargo_tests.PARTS}, names)
+        self.assertLessEqual({*cargo_tests.SAMPLE, *cargo_tests.COSTLY, *cargo_tests.PROMISED, *cargo_tests.PARTS}, names)
         self.assertLessEqual({word for it in ENTRIES for word in it.needs.split() if ":" not in word}, {"tools", *BUILDS})
         for word in {word for it in ENTRIES for word in it.inputs.split()} - {"./"}:
             self.assertTrue(word.rstrip("+") in PACKAGES or any(it.startswith(word) for it in files), word)
