@@ -53,9 +53,9 @@ fn table() -> BTreeSet<(String, String)> {
     let lines = manual
         .lines()
         .skip_while(|it| !it.starts_with("InspectPgdata "))
-        .map_while(|it| it.split_once(" ─▶ "));
+        .map_while(|it| Some((it.split_once(' ')?.0, it.split_once(" ─▶ ")?.1)));
     lines
-        .flat_map(|(from, all)| all.split(", ").map(|to| (from.trim().to_owned(), to.to_owned())))
+        .flat_map(|(from, all)| all.split(", ").map(|to| (from.to_owned(), to.to_owned())))
         .collect()
 }
 
