@@ -181,6 +181,7 @@ impl Applier {
         self.or_roll_back(|applier| {
             let state = applier.state.as_mut().expect("no call is going on");
             applier.rows.flush(state)?;
+            applier.rows.registry.raise_format_if_needed(state)?;
             Ok(state.commit()?)
         })?;
         self.uncommitted.clear();

@@ -53,6 +53,8 @@ pub struct StateStore {
     last_read: RefCell<Option<LastRead>>,
     /// `None` if nobody has asked for the written keys, or if they are too many.
     written: Option<Written>,
+    /// Whether [`StateStore::raise_version`] was called, and no rollback has followed.
+    has_raised_version: bool,
 }
 
 /// The keys with this first byte that were written in a machine.
@@ -102,6 +104,7 @@ impl StateStore {
             condition: Cell::new(Condition::Sound),
             last_read: RefCell::new(None),
             written: None,
+            has_raised_version: false,
         })
     }
 
@@ -132,6 +135,25 @@ impl StateStore {
     /// Whether a transaction is open.
     pub fn in_transaction(&self) -> bool {
         !self.levels.is_empty()
+    }
+
+    /// Makes releases up to 1.2.0 refuse the file, from the commit of the open transaction on.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    ///
+    /// # Panics
+    /// Outside a transaction, or when a savepoint is open.
+    pub fn raise_version(&mut self) -> Result<(), Fault> {
+        assert_eq!(self.levels.len(), 1, "a savepoint could undo this unnoticed");
+        if !self.has_raised_version {
+            self.usable()?;
+            let outcome = schema::raise_version(&self.connection)
+                .during("raise the state's format version", &self.path);
+            self.check_outcome(outcome)?;
+            self.has_raised_version = true;
+        }
+        Ok(())
     }
 
     /// Commits rows, meta and totals together, without an fsync.
@@ -224,6 +246,7 @@ impl StateStore {
     /// Outside a transaction.
     pub fn rollback(&mut self) -> Result<(), Fault> {
         assert!(!self.levels.is_empty(), "no transaction is open");
+        self.has_raised_version = false;
         if self.condition.get() == Condition::Failed {
             self.condition.set(Condition::Sound);
         }

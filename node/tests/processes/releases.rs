@@ -252,20 +252,18 @@ fn rolling_upgrade_of_nodes_has_a_way_back() {
     output(&cluster.nodes[0], NO_RETURN);
     assert!(output(&cluster.nodes[0], "machine list").contains("1.3.0"));
 
-    // Afterwards an id is reused. The old program replays that, and also runs under that id.
+    // Afterwards the old program refuses the folder, and leaves both databases as they are.
+    lead_and_write(&cluster, 0, &mut written);
     assert!(cluster.nodes[2].stop());
-    output(&cluster.nodes[0], &format!("member add unused 127.0.0.1:{}", free_ports(1)[0]));
-    output(&cluster.nodes[0], "member remove 4");
-    let added = cluster.start_joining_node();
-    let address = cluster.nodes[added].address.clone();
-    output(&cluster.nodes[0], &format!("member add node4 {address} --id 4"));
-    wait_until("it is a voter", || cluster.nodes[added].role_of(4).as_deref() == Some("voter"));
-    cluster.members += &format!(",node4={address}");
-    cluster.nodes[2].program.clone_from(&old);
+    let files = ["raft.db", "state-0.db"].map(|name| cluster.nodes[2].dir.join(name));
+    let contents = || files.each_ref().map(|file| std::fs::read(file).unwrap());
+    let before = contents();
+    cluster.nodes[2].program = old;
+    cluster.boot(2);
+    assert_ne!(cluster.nodes[2].wait_for_end(), Some(0));
+    assert!(cluster.nodes[2].log().contains("has format version 3"));
+    assert!(contents() == before, "the old program has changed a database");
+    cluster.nodes[2].program = new;
     cluster.boot(2);
     lead_and_write(&cluster, 2, &mut written);
-    for (at, program) in [(added, &old), (added, &new), (2, &new)] {
-        restart_with(&mut cluster, at, program);
-        lead_and_write(&cluster, at, &mut written);
-    }
 }

@@ -10,7 +10,7 @@ use pgraft_run_types::fence::ALONE;
 use pgraft_servers::network;
 
 use super::{bootstrap_three, require, require_any_of, require_refusal};
-use crate::cluster::{Cluster, PG_BASEBACKUP};
+use crate::cluster::{Cluster, PG_BASEBACKUP, PG_REWIND, POSTGRES};
 use crate::testbed::at;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -151,7 +151,7 @@ pub(super) fn upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
 
 /// A standby and a primary return to the old release, fail over there, and are upgraded again. The
 /// witness is the last old member, and holds up the point of no return. After that point, the old
-/// release must still damage nothing. No server may need a base backup.
+/// release must refuse to start. No server may need a base backup.
 pub(super) fn way_back(cluster: &mut Cluster<'_>) -> Result<(), String> {
     const WITNESS: u64 = 3;
     let Some(old) = OldRelease::install_or_skip(cluster)? else { return Ok(()) };
@@ -180,9 +180,18 @@ pub(super) fn way_back(cluster: &mut Cluster<'_>) -> Result<(), String> {
         }
         upgrade_machine(cluster, "membership")?;
         upgrade_machine(cluster, "pgraft-failover")?;
-        old.restart(cluster, b, Version::Old)?;
-        cluster.make_primary(b)?;
-        old.restart(cluster, b, Version::New)
+        cluster
+            .wait_until("the server has applied both", |it| it.pgraft(b, "machine list").is_ok())?;
+        cluster.stop(b)?;
+        old.select(cluster, b, Version::Old);
+        cluster.forbid_starts(&[POSTGRES, PG_REWIND], &[b], |cluster| {
+            cluster.start(b)?;
+            require(!cluster.wait_for_end(b)?.success(), "the old release has reported no error")
+        })?;
+        require_any_of(&cluster.log_since(b, 0), &["has format version 3"])?;
+        old.select(cluster, b, Version::New);
+        cluster.heal_and_start_all()?;
+        cluster.make_primary(b)
     })
 }
 

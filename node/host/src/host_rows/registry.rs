@@ -339,6 +339,17 @@ impl Registry {
         Ok(())
     }
 
+    /// From version 1.3.0 of `membership` on, a member can have the id of a removed one. Releases
+    /// up to 1.2.0 would mistake it for the removed one, so they must refuse such a state.
+    pub(crate) fn raise_format_if_needed(&self, state: &mut StateStore) -> Result<(), Fault> {
+        let Some(id) = self.id_of(MEMBERSHIP) else { return Ok(()) };
+        let version = semver::Version::parse(&self.get(id).module.manifest.version);
+        if version.is_ok_and(|it| (it.major, it.minor) >= (1, 3)) {
+            state.raise_version()?;
+        }
+        Ok(())
+    }
+
     /// Writes the counters that changed since the last call.
     pub(crate) fn flush(&mut self, state: &mut StateStore) -> Result<(), Fault> {
         for (id, machine) in self.by_id.iter_mut().filter(|(_, machine)| machine.counters_changed) {

@@ -13,8 +13,11 @@ use crate::{Disk, Fault, Meta, OpenError};
 
 /// "pgst" in ASCII; the application id in the database header.
 pub(crate) const APPLICATION_ID: i32 = 0x7067_7374;
-/// The format version that this program writes.
+/// The format version of a new file.
 pub(crate) const FORMAT_VERSION: u32 = 2;
+/// The highest format version that this program reads. It has the same tables, and only keeps
+/// earlier releases away from rows that they would misread.
+const FORMAT_VERSION_MAX: u32 = 3;
 /// The oldest format version that this program reads.
 pub(crate) const FORMAT_VERSION_MIN: u32 = 1;
 
@@ -43,6 +46,14 @@ pub(crate) fn complete(connection: &Connection) -> rusqlite::Result<()> {
     connection.execute_batch(&format!(
         "PRAGMA application_id={APPLICATION_ID}; PRAGMA user_version={FORMAT_VERSION}"
     ))
+}
+
+/// Gives the file the highest version, inside the caller's transaction.
+pub(crate) fn raise_version(connection: &Connection) -> rusqlite::Result<()> {
+    if connection::stamp(connection)?.version == FORMAT_VERSION_MAX {
+        return Ok(());
+    }
+    connection.execute_batch(&format!("PRAGMA user_version={FORMAT_VERSION_MAX}"))
 }
 
 pub(crate) fn write_meta(connection: &Connection, row: &[u8]) -> rusqlite::Result<()> {
@@ -125,8 +136,8 @@ pub(crate) fn check_stamp(path: &Path, stamp: Stamp) -> Result<(), OpenError> {
         return Err(OpenError::Damaged { path, what });
     }
     let found = stamp.version;
-    if found > FORMAT_VERSION {
-        return Err(OpenError::Newer { path, found, known: FORMAT_VERSION });
+    if found > FORMAT_VERSION_MAX {
+        return Err(OpenError::Newer { path, found, known: FORMAT_VERSION_MAX });
     }
     if found < FORMAT_VERSION_MIN {
         return Err(OpenError::Older { path, found, oldest: FORMAT_VERSION_MIN });

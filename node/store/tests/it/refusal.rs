@@ -87,7 +87,7 @@ fn newer_formats_are_refused() {
     let refused = refused_log(&disk);
     assert!(matches!(refused, OpenError::Newer { found: 2, known: 1, .. }), "{refused:?}");
     let refused = StateStore::open(&disk, 0).unwrap_err();
-    assert!(matches!(refused, OpenError::Newer { found: 9, known: 2, .. }), "{refused:?}");
+    assert!(matches!(refused, OpenError::Newer { found: 9, known: 3, .. }), "{refused:?}");
 }
 
 #[test]

@@ -98,6 +98,21 @@ fn a_file_of_version_1_is_upgraded() {
 }
 
 #[test]
+fn the_version_rises_with_the_commit() {
+    let (dir, disk, mut store) = opened();
+    for (commits, expected) in [(false, 2), (true, 3)] {
+        store.begin().unwrap();
+        store.raise_version().unwrap();
+        if commits { store.commit() } else { store.rollback() }.unwrap();
+        let file = rusqlite::Connection::open(dir.path().join("state-0.db")).unwrap();
+        let version: u32 = file.query_row("PRAGMA user_version", [], |row| row.get(0)).unwrap();
+        assert_eq!(version, expected);
+    }
+    drop(store);
+    StateStore::open(&disk, 0).unwrap().verify_digests().unwrap();
+}
+
+#[test]
 fn digest_is_a_function_of_the_rows_alone() {
     let (_dir, _disk, mut store) = opened();
     store.begin().unwrap();
