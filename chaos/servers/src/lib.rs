@@ -22,6 +22,7 @@ mod node;
 pub mod page;
 mod poll;
 mod process;
+mod procfs;
 mod server;
 mod sql;
 pub mod stalls;

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
+use crate::procfs::{children_of, state_in, threads};
 use crate::{stalls, until};
 
 /// How often [`Process::suspend`] looks whether a process has stopped, a millisecond apart. One
@@ -160,17 +161,6 @@ pub(crate) fn wait_gone(pids: &[u32]) {
     until("the processes are gone", || pids.iter().all(|pid| is_gone(*pid)).then_some(()));
 }
 
-pub(crate) fn threads(pid: u32) -> impl Iterator<Item = u32> {
-    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-    threads.filter_map(|thread| thread.file_name().to_str()?.parse().ok())
-}
-
-pub(crate) fn children_of(pid: u32) -> Vec<u32> {
-    let list = |thread| fs::read_to_string(format!("/proc/{pid}/task/{thread}/children"));
-    let lists: Vec<String> = threads(pid).flat_map(list).collect();
-    lists.iter().flat_map(|list| list.split_whitespace()).flat_map(str::parse).collect()
-}
-
 /// Whether no thread of a process runs.
 pub(crate) fn is_held(pid: u32) -> bool {
     threads(pid).all(|thread| state(thread) == Some('T') || is_gone(thread))
@@ -184,12 +174,6 @@ fn is_gone(pid: u32) -> bool {
 /// The state letter of a process in /proc.
 fn state(pid: u32) -> Option<char> {
     state_in(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
-}
-
-/// The state letter in the text of a file `stat`.
-pub(crate) fn state_in(stat: &str) -> Option<char> {
-    // The process name before the state may contain any character, even a parenthesis.
-    stat.rsplit_once(") ")?.1.chars().next()
 }
 
 /// The process title as shown by `ps`. PostgreSQL sets it to the role of the process.

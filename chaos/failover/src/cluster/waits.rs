@@ -66,7 +66,7 @@ impl Cluster<'_> {
         format!("waited in vain until {what}{}\n{}", stalls::note(limit), self.describe_servers())
     }
 
-    /// For an error that reports a needless failover or restart, and never for a wrong answer: notes
+    /// For an error that reports a needless failover or restart, never for a wrong answer: notes
     /// a recent stall that was as long as `--failover-after`. Such a server is rightly replaced.
     pub(crate) fn note_stall(&self) -> impl Fn(String) -> String + use<> {
         let failover_after = Duration::from_secs(self.failover_after.unwrap_or(FAILOVER_AFTER));

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
 
-use crate::process::{children_of, state_in, threads};
+use crate::procfs::{children_of, state_in, threads};
 
 /// What the kernel knows about a thread at one moment.
 #[derive(Clone, Copy, Default)]
