@@ -4,9 +4,9 @@
 //! No value is parsed here. In any doubt, a setting counts as mentioned, and PostgreSQL is asked.
 
 use std::ffi::OsString;
-use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+
+use crate::files;
 
 /// The defaults, as `postgres -C` prints them, that are equal in all supported versions. Only their
 /// names can change these settings: no short option such as `-N`, no variable such as `PGPORT`, and
@@ -45,7 +45,7 @@ impl Mentions {
         // With this option, PostgreSQL reads `postgresql.auto.conf` in another folder.
         let has_other_folder = options.to_lowercase().contains("data_directory");
         // The printed name of the main file is wrong if it is not in UTF-8.
-        Mentions(text.filter(|_| !has_other_folder && main_file.exists()))
+        Mentions(text.filter(|_| !has_other_folder && files::exists(main_file) == Ok(true)))
     }
 
     /// The value of a setting, if it is certain to be the default.
@@ -59,21 +59,16 @@ fn active_lines(mut pending: Vec<PathBuf>) -> Option<String> {
     let mut lines = String::new();
     for _ in 0..FILES_MAX {
         let Some(path) = pending.pop() else { return Some(lines) };
-        let bytes = match fs::read(&path) {
-            Ok(bytes) => bytes,
-            Err(error) if error.kind() == ErrorKind::NotFound => continue,
-            Err(error) if error.kind() == ErrorKind::IsADirectory => {
-                for entry in fs::read_dir(&path).ok()? {
-                    let file = entry.ok()?.path();
-                    if file.extension() == Some("conf".as_ref()) {
-                        pending.push(file);
-                    }
+        if files::metadata(&path).ok()?.is_some_and(|it| it.is_dir()) {
+            for name in files::names(&path).ok()?.iter().filter(|it| it.ends_with(".conf")) {
+                if name.contains(char::REPLACEMENT_CHARACTER) {
+                    return None;
                 }
-                continue;
+                pending.push(path.join(name));
             }
-            Err(_) => return None,
-        };
-        let text = String::from_utf8_lossy(&bytes);
+            continue;
+        }
+        let text = files::text(&path).ok()?;
         for line in text.lines().map(str::trim).filter(|it| !it.starts_with('#')) {
             if line.to_lowercase().starts_with("include") {
                 pending.push(path.parent()?.join(included_path(line)?));
@@ -95,6 +90,7 @@ fn included_path(line: &str) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::process::Command;
 
     use pgraft_formats::version::SUPPORTED_MAJORS;

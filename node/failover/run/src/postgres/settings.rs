@@ -13,7 +13,6 @@ use super::{defaults, slot_files};
 use crate::directory::major_of;
 use crate::error::{Result, fatal};
 use crate::options::Options;
-use crate::steps::{IoStep, Pace};
 use crate::{files, scope};
 
 pub(crate) const PRELOAD: &str = "shared_preload_libraries";
@@ -93,7 +92,7 @@ impl ConfiguredSettings {
         let show = |name| show_command(programs, &options.pgdata, &options.postgres_options, name);
         // This also fails if PostgreSQL rejects any part of the configuration.
         let main_file = output(&mut show("config_file")).await?;
-        let mentions = read_mentions(&main_file, options).await?;
+        let mentions = read_mentions(&main_file, options).await;
         let mut values = BTreeMap::from([("config_file", main_file)]);
         let mut reads = tokio::task::JoinSet::new();
         for name in names {
@@ -207,12 +206,11 @@ impl ConfiguredSettings {
     }
 }
 
-async fn read_mentions(main_file: &str, options: &Options) -> Result<Mentions> {
-    let _step = IoStep::begin("read the configuration files", Pace::Quick).await?;
+async fn read_mentions(main_file: &str, options: &Options) -> Mentions {
     let main_file = Path::new(main_file).to_owned();
     let pgdata = options.pgdata.clone();
     let postgres_options = options.postgres_options.clone();
-    Ok(scope::run_blocking(move || Mentions::read(&main_file, &pgdata, &postgres_options)).await)
+    scope::run_blocking(move || Mentions::read(&main_file, &pgdata, &postgres_options)).await
 }
 
 /// The command `postgres -C name`, which prints a setting. It also works without a data directory.
