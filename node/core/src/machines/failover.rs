@@ -129,11 +129,12 @@ fn queries_with_the_state_of_the_settings_are_secret() {
 #[test]
 fn the_automatic_upgrade_of_membership_keeps_the_way_back() {
     let module = include_bytes!("../../../../statemachines/released/membership-1.2.0.wasm");
-    let expected = pgraft_bundle::Module::new(MEMBERSHIP, module).sha256;
-    let targets = membership_upgrade().into_iter().filter_map(|op| {
+    let expected = pgraft_bundle::Module::new(MEMBERSHIP, module);
+    let [v1_0, v1_1, _] = memberships_up_to_1_2();
+    let changes = membership_upgrade().into_iter().filter_map(|op| {
         let Op::Change { change, .. } = op else { return None };
-        let Ok(Change::Upgrade { sha256, .. }) = Change::decode(&change) else { return None };
-        Some(sha256)
+        Some(change)
     });
-    assert_eq!(Vec::from_iter(targets), [expected; 2]);
+    let upgrades = [v1_0, v1_1].map(|it| upgrade_of(MEMBERSHIP, it, &expected).encode());
+    assert!(Vec::from_iter(changes).ends_with(&upgrades));
 }
