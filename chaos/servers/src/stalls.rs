@@ -54,8 +54,8 @@ impl Meter {
         PAUSE_MIN.max(PAUSE_PER_THREAD * self.threads.count() as u32)
     }
 
-    /// Ends the current interval. `known_wait` is a wait in it that the kernel does not count.
-    fn sample(&mut self, known_wait: Duration) {
+    /// Ends the current interval.
+    fn sample(&mut self) {
         let ended = Instant::now();
         let length = ended - self.sampled;
         // A late sample also shows that the whole virtual machine has stood still.
@@ -63,7 +63,7 @@ impl Meter {
         let threads = Threads::below(std::process::id());
         let counts_disks = BLOCKED_DISKS.load(Ordering::Relaxed) == 0;
         let measured = threads.longest_wait(&self.threads, length, counts_disks);
-        let waited = measured.max(lateness).max(known_wait).min(length);
+        let waited = measured.max(lateness).min(length);
         if self.intervals.len() == INTERVALS_MAX {
             self.intervals.pop_front();
         }
@@ -92,7 +92,7 @@ pub(crate) fn measure() {
             loop {
                 let left = meter().map_or(PAUSE_MIN, |mut meter| {
                     if meter.sampled.elapsed() >= meter.pause() {
-                        meter.sample(Duration::ZERO);
+                        meter.sample();
                     }
                     meter.pause().saturating_sub(meter.sampled.elapsed())
                 });
@@ -112,7 +112,7 @@ pub fn blocking_clients<T>(work: impl FnOnce() -> T) -> T {
     if began.elapsed() >= PAUSE_MIN
         && let Some(mut meter) = meter()
     {
-        meter.sample(began.elapsed());
+        meter.sample();
         for it in meter.intervals.iter_mut().rev().take_while(|it| it.ended > began) {
             it.waited = it.waited.max(it.ended - it.began.max(began));
         }
@@ -135,7 +135,7 @@ pub fn note(limit: Duration) -> String {
 /// Like [`note`], for something that has taken `window`, of which `margin` was meant for delays.
 pub fn note_within(window: Duration, margin: Duration) -> String {
     let Some(mut meter) = meter() else { return String::new() };
-    meter.sample(Duration::ZERO);
+    meter.sample();
     describe(meter.waited(meter.sampled, window), window, margin)
 }
 
@@ -145,7 +145,7 @@ pub fn note_for_request(began: Instant) -> String {
     let window = began.elapsed().max(OWN_LIMITS);
     let Some(mut meter) = meter() else { return String::new() };
     if window > OWN_LIMITS || meter.sampled.elapsed() > meter.pause() {
-        meter.sample(Duration::ZERO);
+        meter.sample();
     }
     describe(meter.waited(meter.sampled, window), window, window)
 }
