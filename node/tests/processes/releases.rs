@@ -256,7 +256,7 @@ fn rolling_upgrade_of_nodes_has_a_way_back() {
     lead_and_write(&cluster, 0, &mut written);
     assert!(cluster.nodes[2].stop());
     let files = ["raft.db", "state-0.db"].map(|name| cluster.nodes[2].dir.join(name));
-    let contents = || files.each_ref().map(|file| std::fs::read(file).unwrap());
+    let contents = || files.each_ref().map(|file| fs::read(file).unwrap());
     let before = contents();
     cluster.nodes[2].program = old;
     cluster.boot(2);
