@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_cluster_tests::{Cluster, Sql};
+use pgraft_cluster_tests::{Cluster, Sql, until};
 
 const OLD_SCRIPT: &str = include_str!("../predecessor-1.0.sql");
 
@@ -105,7 +105,8 @@ fn functions_of_others_are_not_called_and_their_tables_not_shown() {
 #[test]
 fn all_views_and_old_functions_work() {
     let cluster = Cluster::start(3);
-    let mut sql = cluster.connect(cluster.leader());
+    let leader = cluster.leader();
+    let mut sql = cluster.connect(leader);
     sql.put("a", "1").unwrap();
     let views = "SELECT c.oid::regclass::text FROM pg_depend d
         JOIN pg_class c ON d.classid = 'pg_class'::regclass AND c.oid = d.objid
@@ -148,11 +149,18 @@ fn all_views_and_old_functions_work() {
     ] {
         assert!(sql.one::<bool>(&format!("SELECT {statement}")).unwrap(), "{statement}");
     }
-    let log = cluster.servers[cluster.leader()].log();
-    sql.run("SELECT pgraft_kv_put('quiet', 'secret') FROM generate_series(1, 100)").unwrap();
-    sql.run("SELECT pgraft_is_leader(), pgraft_get_cluster_status() FROM generate_series(1, 100)")
-        .unwrap();
-    assert_eq!(cluster.servers[cluster.leader()].log(), log, "ordinary calls write no log lines");
+    // An election is logged, and a busy computer can cause one at any time.
+    let log = || cluster.servers[leader].log();
+    until("ordinary calls write no log lines", || {
+        let before = log();
+        for calls in
+            ["pgraft_kv_put('quiet', 'secret')", "pgraft_is_leader(), pgraft_get_cluster_status()"]
+        {
+            sql.run(&format!("SELECT {calls} FROM generate_series(1, 100)")).unwrap();
+        }
+        (log() == before).then_some(())
+    });
+    assert!(!log().contains("quiet") && !log().contains("secret"), "{}", log());
     for (statement, code, hint) in [
         ("pgraft_log_append(99, 'x')", "55000", "pgraft_replicate_entry"),
         ("pgraft_log_commit(99999)", "55000", "pgraft_quorum_met"),
