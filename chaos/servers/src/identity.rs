@@ -1,10 +1,9 @@
 //! The settings that make a node a member of a cluster, for each of the three ways to run it.
 
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 
-use crate::{Setting, network};
+use crate::{Setting, free_ports, network};
 
 /// The place of a node in its cluster.
 #[derive(Clone)]
@@ -68,13 +67,4 @@ impl Identity {
         settings.extend(self.joins.then_some(("pgraft.initial_cluster_state", "existing")));
         settings
     }
-}
-
-/// Finds free ports on the loopback interface.
-pub fn free_ports(count: usize) -> Vec<u16> {
-    // All listeners stay open until the end, so that the ports differ.
-    let listeners: Vec<TcpListener> = (0..count)
-        .map(|_| TcpListener::bind("127.0.0.1:0").expect("loopback has free ports"))
-        .collect();
-    listeners.iter().map(|one| one.local_addr().expect("it is bound").port()).collect()
 }

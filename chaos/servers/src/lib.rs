@@ -21,6 +21,7 @@ pub mod network;
 mod node;
 pub mod page;
 mod poll;
+mod ports;
 mod process;
 mod procfs;
 mod server;
@@ -30,13 +31,14 @@ pub mod wire;
 pub mod writer;
 
 pub use connection::{Connection, Output, SqlFailure};
-pub use identity::{Identity, free_ports};
+pub use identity::Identity;
 pub use installation::{
     Installation, copy_compiled_code, default_major, pg_config, root, tools, unused_folder,
 };
 pub use launcher::Launcher;
 pub use node::Node;
 pub use poll::{PATIENCE, poll, until, wait_until};
+pub use ports::free_ports;
 pub use process::{Process, at, report_skip, run};
 pub use server::{Server, Setting};
 pub use sql::Sql;

@@ -18,7 +18,8 @@ NODE = "pgraft-node pgraft-compile"
 SERVER = (f"{NODE} pgraft scripts/install scripts/setup scripts/parts/setup- scripts/parts/check-headers "
           "scripts/parts/commit scripts/parts/majors")
 CHAOS = "pgraft-chaos pgraft-compile statemachines/"
-DEMO = "scripts/demo scripts/cluster scripts/parts/failover/ scripts/parts/cluster- scripts/parts/demo-"
+DEMO = ("scripts/demo scripts/cluster scripts/parts/failover/ scripts/parts/cluster- scripts/parts/demo- "
+        "scripts/parts/free-ports")
 FAILOVER = f"{SERVER} pgraft-failover-chaos"
 
 
