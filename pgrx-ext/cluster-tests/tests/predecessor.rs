@@ -248,14 +248,12 @@ fn the_settings_of_the_c_extension_are_accepted_or_refused_with_a_reason() {
     server.wait_logged("pgraft.cors has no effect: client_address sends no CORS headers");
     let mut sql = server.connect();
     sql.run("CREATE EXTENSION pgraft").unwrap();
-    pgraft_cluster_tests::until("the node answers", || sql.put("a", "1").ok());
+    until("the node answers", || sql.put("a", "1").ok());
     let reachable = |host: &str| std::net::TcpStream::connect((host, port)).is_ok();
     assert!(reachable("127.0.0.1") && !reachable("127.0.0.2"), "only the configured address");
     sql.run("SELECT count(pgraft_kv_put('a', i::text)) FROM generate_series(1, 50) i").unwrap();
     let compacted = "SELECT (pgraft_kv_info()->>'compact_revision')::int";
-    pgraft_cluster_tests::until("old revisions are deleted", || {
-        (sql.one::<i32>(compacted).unwrap() > 0).then_some(())
-    });
+    until("old revisions are deleted", || (sql.one::<i32>(compacted).unwrap() > 0).then_some(()));
     assert!(
         sql.one::<i64>("SELECT count(*) FROM pgraft_kv_history('', pgraft_kv_revision() - 8)")
             .is_ok()
