@@ -5,6 +5,9 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use rusqlite::Connection;
+use rusqlite::types::Value;
+
 use crate::cluster::{Cluster, Node, free_ports, wait_until};
 use crate::commands::{assert_fails, output};
 
@@ -252,11 +255,11 @@ fn rolling_upgrade_of_nodes_has_a_way_back() {
     output(&cluster.nodes[0], NO_RETURN);
     assert!(output(&cluster.nodes[0], "machine list").contains("1.3.0"));
 
-    // Afterwards the old program refuses the folder, and leaves both databases as they are.
+    // Afterwards the old program refuses the folder, and changes no row of either database.
     lead_and_write(&cluster, 0, &mut written);
     assert!(cluster.nodes[2].stop());
-    let files = ["raft.db", "state-0.db"].map(|name| cluster.nodes[2].dir.join(name));
-    let contents = || files.each_ref().map(|file| fs::read(file).unwrap());
+    let folder = cluster.nodes[2].dir.clone();
+    let contents = || ["raft.db", "state-0.db"].map(|name| stored_values(&folder, name));
     let before = contents();
     cluster.nodes[2].program = old;
     cluster.boot(2);
@@ -266,4 +269,28 @@ fn rolling_upgrade_of_nodes_has_a_way_back() {
     cluster.nodes[2].program = new;
     cluster.boot(2);
     lead_and_write(&cluster, 2, &mut written);
+    assert!(cluster.nodes[2].stop());
+    let has_changed = contents().iter().zip(&before).all(|(now, before)| now != before);
+    assert!(has_changed, "the comparison misses a write");
+}
+
+/// The version, the schema and all rows of a database, read from a copy. Its bytes cannot be
+/// compared, because a node that opens it can move pages from the write-ahead log to the file.
+fn stored_values(folder: &Path, database: &str) -> Vec<Value> {
+    let copy = tempfile::tempdir().unwrap();
+    for name in [database.to_owned(), format!("{database}-wal")] {
+        fs::copy(folder.join(&name), copy.path().join(&name)).unwrap();
+    }
+    let connection = Connection::open(copy.path().join(database)).unwrap();
+    let mut schema = connection.prepare("SELECT name FROM pragma_table_list").unwrap();
+    let tables = schema.query_map([], |row| row.get::<_, String>(0)).unwrap().map(Result::unwrap);
+    let mut values = Vec::new();
+    for table in tables.chain(["pragma_user_version".to_owned()]) {
+        let mut statement = connection.prepare(&format!("SELECT * FROM {table}")).unwrap();
+        let (columns, mut rows) = (statement.column_count(), statement.query([]).unwrap());
+        while let Some(row) = rows.next().unwrap() {
+            values.extend((0..columns).map(|column| row.get_unwrap::<_, Value>(column)));
+        }
+    }
+    values
 }
