@@ -151,7 +151,7 @@ pub(super) fn upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
 
 /// A standby and a primary return to the old release, fail over there, and are upgraded again. The
 /// witness is the last old member, and holds up the point of no return. After that point, the old
-/// release must refuse to start. No server may need a base backup.
+/// release must refuse the state, and start no PostgreSQL. No server may need a base backup.
 pub(super) fn way_back(cluster: &mut Cluster<'_>) -> Result<(), String> {
     const WITNESS: u64 = 3;
     let Some(old) = OldRelease::install_or_skip(cluster)? else { return Ok(()) };
@@ -186,9 +186,12 @@ pub(super) fn way_back(cluster: &mut Cluster<'_>) -> Result<(), String> {
         old.select(cluster, b, Version::Old);
         cluster.forbid_starts(&[POSTGRES, PG_REWIND], &[b], |cluster| {
             cluster.start(b)?;
-            require(!cluster.wait_for_end(b)?.success(), "the old release has reported no error")
+            // `pgraft run` starts a failed node again and again. The pauses add up to some seconds.
+            cluster.wait_until("the old release has refused the state four times", |it| {
+                it.log_since(b, 0).matches("has format version 3").count() >= 4
+            })?;
+            cluster.stop(b)
         })?;
-        require_any_of(&cluster.log_since(b, 0), &["has format version 3"])?;
         old.select(cluster, b, Version::New);
         cluster.heal_and_start_all()?;
         cluster.make_primary(b)
