@@ -15,6 +15,7 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use pgraft_run_types::control::{self, Request, Response};
+use pgraft_run_types::fence::{MARKER, RELEASED};
 use pgraft_run_types::status::{Role, ServerStatus};
 use pgraft_servers::{PATIENCE, network, poll};
 
@@ -118,6 +119,13 @@ fn delete_cluster(cluster: &mut Cluster<'_>) -> Result<(), String> {
     empty_standbys(cluster)
 }
 
+/// Deletes the cluster, and marks the data directory of n1 as `pgraft failover release` does.
+/// Without that consent, a former member founds no cluster.
+fn delete_cluster_with_consent(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    delete_cluster(cluster)?;
+    shell_in_home(cluster, 1, &format!("cd pgdata; touch {RELEASED}; rm {MARKER}"))
+}
+
 impl Operation {
     /// Ranks the operations by the time that they take.
     pub(super) fn cost(self) -> u8 {
@@ -168,10 +176,10 @@ impl Operation {
                 let line = format!("config set max_connections={}", cluster.sql(a, lower)?);
                 cluster.pgraft(a, &line)?;
             }
-            Bootstrap => delete_cluster(cluster)?,
+            Bootstrap => delete_cluster_with_consent(cluster)?,
             EmptyBootstrap => {
                 cluster.stop_clients();
-                delete_cluster(cluster)?;
+                delete_cluster_with_consent(cluster)?;
                 // `clean_up` puts this database back, since it has the clients' commits.
                 shell_in_home(cluster, 1, "mv pgdata kept")?;
             }
