@@ -229,6 +229,15 @@ fn copy_last_standby(cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> Result<(
     cluster.heal(stall)
 }
 
+/// Starts the lost primary `a`, and waits until the copy of `b` is repeated. That copy is postponed
+/// as long as `b` is the only standby of the new primary.
+fn await_repeated_copy(cluster: &mut Cluster<'_>, a: u64, b: u64) -> Result<(), String> {
+    require_any_of(&cluster.log_since(b, 0), &["the old files are in use again"])?;
+    cluster.heal_all()?;
+    cluster.start(a)?;
+    cluster.wait_until("the copy is repeated", |it| it.status_of(b).health.fit)
+}
+
 /// The primary is lost while the only standby with the last commits is copied. That standby must
 /// return to its old files, so that a failover can follow.
 pub(super) fn failed_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
@@ -257,8 +266,7 @@ pub(super) fn failed_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
     // The rename makes the whole folder appear at once.
     cluster.shell(b, "cp -a ../late ../wal/pgraft.new; mv ../wal/pgraft.new ../wal/pgraft.old")?;
     cluster.wait_for_new_primary(since_us, a)?;
-    require_any_of(&cluster.log_since(b, 0), &["the old files are in use again"])?;
-    cluster.wait_until("the copy is repeated", |it| it.status_of(b).health.fit)?;
+    await_repeated_copy(cluster, a, b)?;
     // `pg_wal` must still lead to its own disk, and the file of the failed copy must be gone.
     cluster.shell(b, "test pg_wal -ef ../wal; test ! -e half")?;
 
@@ -359,8 +367,8 @@ pub(super) fn older_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster.wait_for_new_primary(since_us, a)? == c,
         "the damaged files have taken commits",
     )?;
-    require_any_of(&cluster.log_since(b, 0), &["the old files are in use again"])?;
-    cluster.wait_until("the copy is repeated", |it| begun.exists() && it.status_of(b).health.fit)
+    await_repeated_copy(cluster, a, b)?;
+    require(begun.exists(), "the server works without a new copy")
 }
 
 /// n1 has its `data_dir`, a tablespace and its tables on three disks, and its WAL on none of them.
