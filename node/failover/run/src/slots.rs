@@ -163,12 +163,34 @@ fn takes_sql(hub: &Hub) -> bool {
     hub.keeper().has_caught_up() && process_tree::is_ready(&hub.options.pgdata)
 }
 
-/// The names in [`duplicates_file`]. A damaged list names no slot, so none is dropped because of
-/// it.
-pub(crate) fn read_duplicate_names(path: &Path) -> Result<BTreeSet<String>> {
-    let bytes = files::read(path)?.unwrap_or_default();
-    let text = String::from_utf8_lossy(files::unseal(&bytes).unwrap_or_default());
-    Ok(text.lines().map(str::to_owned).collect())
+/// The content of [`duplicates_file`].
+pub(crate) struct DuplicateList {
+    /// A list with a wrong checksum names no slot, so none is dropped because of it.
+    pub(crate) names: BTreeSet<String>,
+    /// A list without a checksum is from release 1.1.0 or earlier, or has been cut short.
+    has_checksum: bool,
+}
+
+impl DuplicateList {
+    pub(crate) fn read(path: &Path) -> Result<DuplicateList> {
+        Ok(DuplicateList::parse(&files::read(path)?.unwrap_or_default()))
+    }
+
+    fn parse(bytes: &[u8]) -> DuplicateList {
+        let content = files::unseal(bytes).unwrap_or_default();
+        let names = String::from_utf8_lossy(content).lines().map(str::to_owned).collect();
+        DuplicateList { names, has_checksum: content.len() < bytes.len() }
+    }
+
+    /// The slots to create. Part of a name would give a slot that keeps WAL for no reader.
+    fn missing(&self, existing: &[String]) -> Vec<String> {
+        if self.has_checksum { slots::missing(&self.names, existing) } else { Vec::new() }
+    }
+
+    /// Whether it can be written again with a checksum, because each of its names is whole.
+    fn needs_checksum(&self, exists: impl Fn(&String) -> bool) -> bool {
+        !self.has_checksum && !self.names.is_empty() && self.names.iter().all(exists)
+    }
 }
 
 /// The file that lists which of the operator's slots this server keeps as duplicates.
@@ -182,9 +204,9 @@ pub(crate) fn duplicates_file(options: &Options) -> PathBuf {
 pub(crate) async fn create_missing(hub: &Hub) -> Result<()> {
     let (pgdata, path) = (hub.options.pgdata.clone(), duplicates_file(hub.options));
     let (noted, own) =
-        run_blocking(move || (read_duplicate_names(&path), slot_files::all_slot_names(&pgdata)))
+        run_blocking(move || (DuplicateList::read(&path), slot_files::all_slot_names(&pgdata)))
             .await;
-    let missing = slots::missing(&noted?, &own?);
+    let missing = noted?.missing(&own?);
     if !missing.is_empty() {
         let create = |name: &String| sql::advance_slot_statements(name, LOWEST_LSN);
         let statements = Vec::from_iter(missing.iter().map(create));
@@ -288,8 +310,11 @@ async fn update_duplicates(hub: &Hub, view: &SlotView, duplicates: &mut Duplicat
     // An error here is returned only at the end, so that the user slots are still updated.
     let for_servers = apply(hub, duplicates.server_slot_changes(view, limit)).await;
     let path = duplicates_file(hub.options);
-    let noted = run_blocking(move || read_duplicate_names(&path)).await?;
-    let changes = view.user_slot_changes(&noted, limit);
+    let noted = run_blocking(move || DuplicateList::read(&path)).await?;
+    let mut changes = view.user_slot_changes(&noted.names, limit);
+    if noted.needs_checksum(|name| view.own.users.contains_key(name)) {
+        changes.insert(0, SlotChange::RecordNames(noted.names));
+    }
     let drops = changes.iter().any(|it| matches!(it, SlotChange::Drop(_)));
     require(!(drops && view.is_primary), "the primary must not drop a slot of the operator")?;
     apply(hub, changes).await.and(for_servers)?;
@@ -354,4 +379,27 @@ pub(crate) async fn advance_originals(hub: &Hub, done: &mut Epoch) -> Result<()>
         *done = epoch;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_that_is_cut_short_creates_no_slot() {
+        let whole = files::seal(b"backup\nreader");
+        assert_eq!(DuplicateList::parse(&whole).missing(&["backup".to_owned()]), ["reader"]);
+        for length in 0..whole.len() {
+            let created = DuplicateList::parse(&whole[..length]).missing(&[]);
+            assert!(created.is_empty(), "{length} bytes create {created:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_list_of_existing_slots_gets_a_checksum() {
+        let gets_one =
+            |bytes: &[u8]| DuplicateList::parse(bytes).needs_checksum(|it| it == "reader");
+        assert!(gets_one(b"reader"));
+        assert!(!gets_one(b"read") && !gets_one(b"") && !gets_one(&files::seal(b"reader")));
+    }
 }

@@ -69,7 +69,7 @@ pub(super) async fn limit(
     let wal = pgdata.join(WAL);
     let list = slots::duplicates_file(hub.options);
     let read_files = move || {
-        let duplicate_names = slots::read_duplicate_names(&list)?;
+        let duplicate_names = slots::DuplicateList::read(&list)?.names;
         let disk = files::space(&wal)?;
         let wal_files = files::names(&wal)?.len();
         Result::Ok((disk, wal_files, duplicate_names, process_tree::is_ready(pgdata)))
