@@ -46,6 +46,7 @@ pub(super) fn physical(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.sql(a, &create("local"))?;
     cluster.sql(new, "SELECT pg_drop_replication_slot('backup')")?;
     cluster.wait_for_sql(a, USER_SLOT_NAMES, "local")?;
+    check_damaged_list(cluster, new, a)?;
 
     // The state file of the slot `idle` becomes unreadable on the primary and on the standby `a`.
     // Both must report that, and `a` must still mirror the creation and the drop of other slots.
@@ -90,6 +91,20 @@ fn check_slot_reserved_by_reader(
     cluster.wait_until("the slot is dropped", |it| {
         it.sql(primary, "SELECT pg_drop_replication_slot('read')").is_ok()
     })
+}
+
+/// Whatever happens to its list of duplicates, the standby must drop a duplicate when the primary
+/// drops the slot, and must keep its own slot `local`.
+fn check_damaged_list(cluster: &mut Cluster<'_>, primary: u64, standby: u64) -> Result<(), String> {
+    // The first five bytes of the list are the name of the standby's own slot.
+    for damage in ["truncate --size=5", "truncate --size=0", "sed --in-place s/feed/feet/", "rm"] {
+        cluster.sql(primary, "SELECT pg_create_physical_replication_slot('local_feed', true)")?;
+        cluster.wait_for_sql(standby, USER_SLOT_NAMES, "local,local_feed")?;
+        cluster.shell(standby, &format!("{damage} ../node/run/slots"))?;
+        cluster.sql(primary, "SELECT pg_drop_replication_slot('local_feed')")?;
+        cluster.wait_for_sql(standby, USER_SLOT_NAMES, "local")?;
+    }
+    Ok(())
 }
 
 /// The slots `idle` and `later` stay in the cluster when one server loses their files.

@@ -9,13 +9,14 @@
 //!
 //! The *keeper* is this server's decision logic, which knows its role and the cluster's state.
 
+mod duplicate_list;
+
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use pgraft_failover::Epoch;
-use pgraft_run_types::control::FOLDER;
 use pgraft_supervisor::Phase;
 use pgraft_supervisor::slots::{
     self, Duplicates, LOWEST_LSN, SlotChange, SlotFiles, SlotKind, SlotListing, SlotPositions,
@@ -23,6 +24,7 @@ use pgraft_supervisor::slots::{
 };
 use rustix::process::Signal;
 
+pub(crate) use self::duplicate_list::DuplicateList;
 use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::invariants::require;
@@ -30,7 +32,7 @@ use crate::link::local;
 use crate::options::Options;
 use crate::postgres::{process_tree, slot_files, wire};
 use crate::scope::{run_blocking, with_timeout};
-use crate::{files, sql};
+use crate::sql;
 
 /// The limit for statements that hold up nothing but the work on the slots.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -163,49 +165,13 @@ fn takes_sql(hub: &Hub) -> bool {
     hub.keeper().has_caught_up() && process_tree::is_ready(&hub.options.pgdata)
 }
 
-/// The content of [`duplicates_file`].
-pub(crate) struct DuplicateList {
-    /// A list with a wrong checksum names no slot, so none is dropped because of it.
-    pub(crate) names: BTreeSet<String>,
-    /// A list without a checksum is from release 1.1.0 or earlier, or has been cut short.
-    has_checksum: bool,
-}
-
-impl DuplicateList {
-    pub(crate) fn read(path: &Path) -> Result<DuplicateList> {
-        Ok(DuplicateList::parse(&files::read(path)?.unwrap_or_default()))
-    }
-
-    fn parse(bytes: &[u8]) -> DuplicateList {
-        let content = files::unseal(bytes).unwrap_or_default();
-        let names = String::from_utf8_lossy(content).lines().map(str::to_owned).collect();
-        DuplicateList { names, has_checksum: content.len() < bytes.len() }
-    }
-
-    /// The slots to create. Part of a name would give a slot that keeps WAL for no reader.
-    fn missing(&self, existing: &[String]) -> Vec<String> {
-        if self.has_checksum { slots::missing(&self.names, existing) } else { Vec::new() }
-    }
-
-    /// Whether it can be written again with a checksum, because each of its names is whole.
-    fn needs_checksum(&self, exists: impl Fn(&String) -> bool) -> bool {
-        !self.has_checksum && !self.names.is_empty() && self.names.iter().all(exists)
-    }
-}
-
-/// The file that lists which of the operator's slots this server keeps as duplicates.
-pub(crate) fn duplicates_file(options: &Options) -> PathBuf {
-    options.data_dir.join(FOLDER).join("slots")
-}
-
 /// Creates the duplicates that this server has recorded in its file but has lost, as in a rewind or
 /// a base backup. Runs on a promoted server before its first pulse, whose listing would otherwise
 /// lack them, and make the standbys drop theirs, too.
 pub(crate) async fn create_missing(hub: &Hub) -> Result<()> {
-    let (pgdata, path) = (hub.options.pgdata.clone(), duplicates_file(hub.options));
+    let Options { pgdata, data_dir, .. } = hub.options;
     let (noted, own) =
-        run_blocking(move || (DuplicateList::read(&path), slot_files::all_slot_names(&pgdata)))
-            .await;
+        run_blocking(|| (DuplicateList::read(data_dir), slot_files::all_slot_names(pgdata))).await;
     let missing = noted?.missing(&own?);
     if !missing.is_empty() {
         let create = |name: &String| sql::advance_slot_statements(name, LOWEST_LSN);
@@ -309,10 +275,10 @@ async fn update_duplicates(hub: &Hub, view: &SlotView, duplicates: &mut Duplicat
     }
     // An error here is returned only at the end, so that the user slots are still updated.
     let for_servers = apply(hub, duplicates.server_slot_changes(view, limit)).await;
-    let path = duplicates_file(hub.options);
-    let noted = run_blocking(move || DuplicateList::read(&path)).await?;
+    let data_dir = &hub.options.data_dir;
+    let noted = run_blocking(|| DuplicateList::read(data_dir)).await?;
     let mut changes = view.user_slot_changes(&noted.names, limit);
-    if noted.needs_checksum(|name| view.own.users.contains_key(name)) {
+    if noted.needs_rewrite(|name| view.own.users.contains_key(name)) {
         changes.insert(0, SlotChange::RecordNames(noted.names));
     }
     let drops = changes.iter().any(|it| matches!(it, SlotChange::Drop(_)));
@@ -329,8 +295,8 @@ async fn apply(hub: &Hub, changes: Vec<SlotChange>) -> Result<()> {
                 sql::run(hub, &format!("SELECT pg_drop_replication_slot('{name}')")).await?;
             }
             SlotChange::RecordNames(names) => {
-                let (path, list) = (duplicates_file(hub.options), Vec::from_iter(names).join("\n"));
-                run_blocking(move || files::write(&path, files::seal(list.as_bytes()))).await?;
+                let data_dir = &hub.options.data_dir;
+                run_blocking(|| DuplicateList::write(data_dir, names)).await?;
             }
             SlotChange::Move { name, lsn } => {
                 sql::run(hub, &sql::advance_slot_statements(&name, lsn)).await?
@@ -379,27 +345,4 @@ pub(crate) async fn advance_originals(hub: &Hub, done: &mut Epoch) -> Result<()>
         *done = epoch;
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_list_that_is_cut_short_creates_no_slot() {
-        let whole = files::seal(b"backup\nreader");
-        assert_eq!(DuplicateList::parse(&whole).missing(&["backup".to_owned()]), ["reader"]);
-        for length in 0..whole.len() {
-            let created = DuplicateList::parse(&whole[..length]).missing(&[]);
-            assert!(created.is_empty(), "{length} bytes create {created:?}");
-        }
-    }
-
-    #[test]
-    fn only_a_list_of_existing_slots_gets_a_checksum() {
-        let gets_one =
-            |bytes: &[u8]| DuplicateList::parse(bytes).needs_checksum(|it| it == "reader");
-        assert!(gets_one(b"reader"));
-        assert!(!gets_one(b"read") && !gets_one(b"") && !gets_one(&files::seal(b"reader")));
-    }
 }

@@ -67,9 +67,9 @@ pub(super) async fn limit(
     let instance = hub.running_instance()?;
     let pgdata = &hub.options.pgdata;
     let wal = pgdata.join(WAL);
-    let list = slots::duplicates_file(hub.options);
+    let data_dir = &hub.options.data_dir;
     let read_files = move || {
-        let duplicate_names = slots::DuplicateList::read(&list)?.names;
+        let duplicate_names = slots::DuplicateList::read(data_dir)?.names;
         let disk = files::space(&wal)?;
         let wal_files = files::names(&wal)?.len();
         Result::Ok((disk, wal_files, duplicate_names, process_tree::is_ready(pgdata)))
