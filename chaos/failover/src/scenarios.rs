@@ -257,6 +257,7 @@ static ALL: &[Scenario] = &[
     scenario(0, "upgrade", THREE, releases::upgrade),
     scenario(0, "way-back", TWO, releases::way_back),
     scenario(0, "way-back-alone", ONE, releases::way_back_alone),
+    scenario(0, "way-back-power", harsh(THREE), releases::way_back_after_power_cut),
     scenario(0, "accidents", THREE, operators::accidents),
     scenario(0, "founded-again", THREE, second_cluster::founded_again),
     scenario(0, "commands", THREE, operators::commands),

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use pgraft_run_types::fence::ALONE;
 use pgraft_servers::network;
 
+use super::slots::USER_SLOT_NAMES;
 use super::{bootstrap_three, require, require_any_of, require_refusal};
 use crate::cluster::{Cluster, PG_BASEBACKUP, PG_REWIND, POSTGRES};
 use crate::testbed::at;
@@ -195,6 +196,56 @@ pub(super) fn way_back(cluster: &mut Cluster<'_>) -> Result<(), String> {
         old.select(cluster, b, Version::New);
         cluster.heal_and_start_all()?;
         cluster.make_primary(b)
+    })
+}
+
+/// All servers lose power while an upgraded one is the primary, and start with the old release. So
+/// that release must recover from files that the new one has not closed.
+pub(super) fn way_back_after_power_cut(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    // The SQL objects name the installed library, so a server with the old one cannot use them.
+    const READ_KEYS: &str = "kv range many/";
+    if !cluster.can_cut_power_or_skip() {
+        return Ok(());
+    }
+    let Some(old) = OldRelease::install_or_skip(cluster)? else { return Ok(()) };
+    let all @ [a, b, _] = bootstrap_three(cluster)?;
+    cluster.slow_clients_down();
+    let wait_on_all = |it: &mut Cluster<'_>, query: &str, result: &str| {
+        all.into_iter().try_for_each(|node| it.wait_for_sql(node, query, result))
+    };
+    cluster.forbid_starts(&[PG_BASEBACKUP], &all, |cluster| {
+        old.restart(cluster, b, Version::New)?;
+        old.restart(cluster, a, Version::New)?;
+        cluster.make_primary(a)?;
+        cluster.sql(a, "SELECT pg_create_physical_replication_slot('backup', true)")?;
+        wait_on_all(cluster, USER_SLOT_NAMES, "backup")?;
+        cluster.sql(a, "CREATE EXTENSION IF NOT EXISTS pgraft; CREATE TABLE many (n int)")?;
+        for part in 0..20 {
+            let insert = format!(
+                "INSERT INTO many SELECT generate_series(1, 25000);
+                 INSERT INTO pgraft.kv (key, value)
+                 SELECT 'many/{part}/' || n, md5(n::text) FROM generate_series(1, 500) n"
+            );
+            cluster.sql(a, &insert)?;
+        }
+        let keys = cluster.pgraft(a, READ_KEYS)?;
+        require(keys.matches("many/").count() == 10_000, "the keys were not written")?;
+        cluster.kill(&all);
+        for node in [a, b] {
+            old.select(cluster, node, Version::Old);
+        }
+        let primary = cluster.heal_and_start_all()?;
+        for node in all {
+            require(old.is_loaded(cluster, node)?, "the old extension is not loaded")?;
+            let found =
+                cluster.wait_for("the keys are read", |it| it.pgraft(node, READ_KEYS).ok())?;
+            require(found == keys, &format!("the keys of n{node} have changed"))?;
+        }
+        wait_on_all(cluster, "SELECT count(*) FROM many", "500000")?;
+        // The old release must know the slots that the new one has duplicated.
+        wait_on_all(cluster, USER_SLOT_NAMES, "backup")?;
+        cluster.sql(primary, "SELECT pg_drop_replication_slot('backup')")?;
+        wait_on_all(cluster, &format!("SELECT ({USER_SLOT_NAMES}) IS NULL"), "t")
     })
 }
 

@@ -98,7 +98,7 @@ class Steps(unittest.TestCase):
     def test_the_promises_run_each_scenario_once(self):
         self.assertEqual(len(scenarios.NUMBERS), len(re.findall(r"scenario\(\s*\d+,\s*\"", scenarios.SOURCE)))
         # The step `upgrade` runs the scenarios that need the last release.
-        for name in set(scenarios.NUMBERS) - {"upgrade", "way-back", "way-back-alone"}:
+        for name in set(scenarios.NUMBERS) - {"upgrade", "way-back", "way-back-alone", "way-back-power"}:
             [pattern] = patterns("faults", f"--failover {name}")
             self.assertEqual(sum(bool(re.search(pattern, it.command)) for it in PROMISES), 1, name)
 
