@@ -22,7 +22,8 @@ SLICE, SLICES = "failover-slice", 12
 # Each slice includes the points at which a sweep has found a fault, by words in their names.
 FAULTY_POINTS = ["the search for files in the archive: ask postgres", "in preload.rs",
                  "the admission to the cluster: read in directory.rs", "the replay of the WAL: read in timelines.rs",
-                 "the check of the server: read in layout.rs", "a request: read in timelines.rs"]
+                 "the check of the server: read in layout.rs", "a request: read in timelines.rs",
+                 "the copying of physical slots: send SELECT coalesce"]
 # No slice of era-steps may be empty.
 ERA_POINT = "the work on the stopped database: run pg_upgrade"
 FAULTY_FILES = ["SEGMENT is missing", "HISTORY is cut short", "state-0.db is flipped", "PG_VERSION is missing"]

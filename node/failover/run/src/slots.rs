@@ -23,6 +23,7 @@ use pgraft_supervisor::slots::{
     SlotView,
 };
 use rustix::process::Signal;
+use tokio::time::timeout;
 
 pub(crate) use self::duplicate_list::DuplicateList;
 use crate::error::{Result, retryable};
@@ -148,13 +149,17 @@ pub(crate) fn read(pgdata: &Path) -> Result<(SlotFiles, Result<()>)> {
 
 /// Asks PostgreSQL for the positions if the files are not enough: one is damaged, or a slot of the
 /// primary has no LSN in its file, which is written only at checkpoints.
-async fn query_if_needed(hub: &Hub, files: &SlotFiles, is_primary: bool) -> Option<SlotPositions> {
+async fn query_if_needed(
+    hub: &Hub,
+    files: &SlotFiles,
+    is_primary: bool,
+) -> Result<Option<SlotPositions>> {
     if !files.needs_query(is_primary) {
-        return None;
+        return Ok(None);
     }
     // With a damaged file, there is no listing without this answer, so a long wait costs nothing.
     let limit = if files.is_damaged() { LIMIT } else { SHORT_LIMIT };
-    with_timeout(limit, positions_in_memory(hub)).await.ok()
+    with_timeout(limit, positions_in_memory(hub)).await.map(Some)
 }
 
 async fn positions_in_memory(hub: &Hub) -> Result<SlotPositions> {
@@ -190,7 +195,7 @@ pub(crate) struct SlotSyncState {
 }
 
 /// Reads this server's slots, publishes them if it is the primary, and updates the duplicates. A
-/// damaged file is reported, but the slots still follow the primary.
+/// damaged file or a failed query is reported, but the slots still follow the primary.
 pub(crate) async fn synchronize(hub: &Hub, slots: &Slots, state: &mut SlotSyncState) -> Result<()> {
     let Some(instance) = hub.instance() else { return Ok(()) };
     if state.pid != instance.pid {
@@ -203,13 +208,16 @@ pub(crate) async fn synchronize(hub: &Hub, slots: &Slots, state: &mut SlotSyncSt
     let id = hub.keeper().id().unwrap_or_default();
 
     // List this server's slots. On the primary, its last listing supplies unknown positions.
-    // `intact` is `Ok` unless a file is damaged, and is the result however far this function gets.
     let (files, intact) = run_blocking(|| read(pgdata)).await?;
-    let in_memory = query_if_needed(hub, &files, is_primary).await;
+    // `outcome` has the first error despite which this function goes on.
+    let (in_memory, mut outcome) = match query_if_needed(hub, &files, is_primary).await {
+        Ok(positions) => (positions, intact),
+        Err(why) => (None, intact.and(Err(why))),
+    };
     let last_published =
         if is_primary { slots.primary_slots().unwrap_or_default() } else { SlotListing::default() };
     // There is no listing if it could lack a slot, because the standbys would drop their duplicate.
-    let Some(own) = files.listing(in_memory.as_ref(), &last_published) else { return intact };
+    let Some(own) = files.listing(in_memory.as_ref(), &last_published) else { return outcome };
     let names = UserSlotNames {
         physical: own.users.keys().cloned().collect(),
         ..UserSlotNames::of(&files)
@@ -220,7 +228,9 @@ pub(crate) async fn synchronize(hub: &Hub, slots: &Slots, state: &mut SlotSyncSt
         // A slot that has just got its first LSN has it only in memory, so a checkpoint saves it.
         // The next pulses then carry the listing.
         if files.needs_checkpoint(&own, &last_published) {
-            let _goes_on = with_timeout(SHORT_LIMIT, sql::run(hub, "CHECKPOINT")).await;
+            // A slow checkpoint is no error, because PostgreSQL finishes it anyway.
+            let checkpoint = timeout(SHORT_LIMIT, sql::run(hub, "CHECKPOINT")).await;
+            outcome = outcome.and(checkpoint.unwrap_or(Ok(())));
         }
         slots.note_listing(epoch, Some(own.clone()));
     } else if instance.configured.has_failover_slots()
@@ -230,7 +240,7 @@ pub(crate) async fn synchronize(hub: &Hub, slots: &Slots, state: &mut SlotSyncSt
     }
 
     // Make the duplicates follow the primary's listing.
-    let Some(primary) = slots.primary_slots() else { return intact };
+    let Some(primary) = slots.primary_slots() else { return outcome };
     let SlotFiles(by_name) = &files;
     let non_pgraft_count = by_name.keys().filter(|it| !slots::is_pgraft_slot(it)).count();
     let view = SlotView {
@@ -248,13 +258,13 @@ pub(crate) async fn synchronize(hub: &Hub, slots: &Slots, state: &mut SlotSyncSt
     let can_change_slots =
         || is_primary || (phase == Phase::Standby && process_tree::is_ready(pgdata));
     if !state.duplicates.are_due(&view) || !can_change_slots() {
-        return intact;
+        return outcome;
     }
     // Another primary or role makes the view outdated, and cancels the remaining changes.
     tokio::select! {
         biased;
-        () = hub.wait_until(|_| epoch_and_phase() != (epoch, phase)) => intact,
-        updated = update_duplicates(hub, &view, &mut state.duplicates) => intact.and(updated),
+        () = hub.wait_until(|_| epoch_and_phase() != (epoch, phase)) => outcome,
+        updated = update_duplicates(hub, &view, &mut state.duplicates) => outcome.and(updated),
     }
 }
 
